@@ -8,7 +8,7 @@ use crate::report::Report;
 use crate::rows::{Reach, Row, Value, row};
 use crate::setting::{Build, Setting, Shape, io};
 use admin_cluster::Error;
-use collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use support_os::procfs;
 
@@ -28,7 +28,7 @@ pub fn shape(cores: u16) -> Shape {
 
 /// The most cores of one other host to which a core has connected.
 fn partners(setting: &mut Setting) -> Result<f64, Error> {
-    let mut peers: SortedMap<_, SortedSet<_>> = SortedMap::new();
+    let mut peers: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     for node in admin_reports::links::read(&mut setting.cluster, None)? {
         for link in node.links.iter().filter(|link| link.row.outgoing && link.row.core != "control") {
             peers
@@ -37,7 +37,7 @@ fn partners(setting: &mut Setting) -> Result<f64, Error> {
                 .insert(link.row.peer);
         }
     }
-    Ok(peers.values().map(SortedSet::len).max().unwrap_or(0) as f64)
+    Ok(peers.values().map(BTreeSet::len).max().unwrap_or(0) as f64)
 }
 
 /// CPU microseconds and TCP segments of an operation.

@@ -12,13 +12,13 @@ use crate::setting::{LIMIT, Shape, cpu_of, io};
 use crate::{Args, on_cluster, progress};
 use admin_cluster::Error;
 use client::{Connection, From, Pattern};
-use collections::SortedMap;
 use floor::Route;
 use futures_util::future::try_join_all;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::Map;
 use servers::{Server, System, fill};
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::time::Duration;
 use support_os::deadline::{Deadline, Stopwatch};
@@ -97,7 +97,7 @@ impl Timings {
 }
 
 /// The runs of each scene and system.
-type Measured = SortedMap<(&'static str, System), Vec<Run>>;
+type Measured = BTreeMap<(&'static str, System), Vec<Run>>;
 
 /// Numbers in no order.
 fn scattered(index: u64, below: u64) -> u64 {

@@ -6,9 +6,9 @@
 use crate::report::Report;
 use crate::rows::Reach;
 use admin_cluster::Error;
-use collections::SortedMap;
 use engine_control::txn::AdminError;
 use placement::{Disk, FailureDomain, Node, PG_STRIPE_OBJECTS, Rule, Slice, Topology, assign, pg_of};
+use std::collections::BTreeMap;
 use wire::{DiskUuid, ImageId, NodeId, ObjectId, PoolId, SliceId};
 
 const CLONES: u64 = 500;
@@ -42,7 +42,7 @@ fn host(id: u64) -> Node {
 }
 
 fn busiest(lists: &[Vec<SliceId>], writes: bool, stripes: u64, own_groups: bool) -> f64 {
-    let mut load: SortedMap<SliceId, u64> = SortedMap::new();
+    let mut load: BTreeMap<SliceId, u64> = BTreeMap::new();
     for (clone, stripe) in (0..CLONES).flat_map(|clone| (0..stripes).map(move |stripe| (clone, stripe))) {
         let [parent, own] = [1, 2 + clone].map(|image| {
             let object =

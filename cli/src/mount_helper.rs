@@ -2,8 +2,8 @@
 
 use clap::Parser;
 use cli_output as output;
-use collections::SortedMap;
 use files_fuse::MountFlags;
+use std::collections::BTreeMap;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -148,8 +148,8 @@ impl HelperArgs {
 
     /// Of two options that contradict each other, the later one counts.
     fn flags(&self) -> Result<Vec<String>, String> {
-        let mut switches = SortedMap::from([("--verbose", self.verbose)]);
-        let mut values = SortedMap::from([("--wait", DEFAULT_WAIT_S.to_string())]);
+        let mut switches = BTreeMap::from([("--verbose", self.verbose)]);
+        let mut values = BTreeMap::from([("--wait", DEFAULT_WAIT_S.to_string())]);
         let mut addresses = Vec::new();
         let mut is_sync = false;
 

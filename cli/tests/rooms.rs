@@ -197,7 +197,6 @@ fn nothing_is_read_whole_without_a_limit() {
 
 /// A room may import from the groups before its own.
 const LAYERS: &[&[&str]] = &[
-    &["support/collections"],
     &["wire"],
     &["reactor", "placement"],
     &["support", "net-tcp", "net-rdma", "consensus", "meta"],
@@ -250,8 +249,8 @@ fn no_import_between_rooms_runs_back_up() {
 
 #[test]
 fn a_private_crate_is_named_after_its_path() {
-    /// Two are public, and the third stands in for `std::collections`.
-    const OTHERWISE_NAMED: [&str; 3] = ["client/native", "bench/fio", "support/collections"];
+    /// These are public.
+    const OTHERWISE_NAMED: [&str; 2] = ["client/native", "bench/fio"];
     /// These only group rooms, and are not part of a name.
     const GROUPS: [&str; 3] = ["volumes/", "services/", "tests/"];
 

@@ -23,7 +23,6 @@ use crate::error::AdminError;
 use crate::identity::{ClientIdentity, Plane};
 use addresses::{AddressSource, ControlAddresses};
 use cluster_id_check::{CheckProgress, ClusterIdCheck, FirstContact};
-use collections::{SortedMap, SortedSet};
 use floor_check::FloorCheck;
 use log::{CloseCause, ConnectionLog};
 use membership::Membership;
@@ -35,6 +34,7 @@ use reactor::session::{
 };
 use reactor::{Backoff, CONNECT_TIMEOUT_MS, CloseReason, ConnId, Env, Event, Frame, Mono, frames};
 use scout::Scout;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::access::{Denial, Key};
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
@@ -93,7 +93,7 @@ impl Call {
         (now >= self.started.plus_ms(usable_ms(ttl_ms))).then_some(lease)
     }
 
-    fn renews_any(&self, leases: &SortedSet<u64>) -> bool {
+    fn renews_any(&self, leases: &BTreeSet<u64>) -> bool {
         matches!(&self.request, MetaRequest::LeaseKeep { lease, .. } if leases.contains(lease))
     }
 }
@@ -144,7 +144,7 @@ pub(crate) struct Control {
     introduction: Option<Introduction>,
     /// The node of this connection has the present introduction.
     is_introduced: bool,
-    calls: SortedMap<CallId, Call>,
+    calls: BTreeMap<CallId, Call>,
     next_ticket: CallId,
     quorum_probe: QuorumProbe,
     id_check: ClusterIdCheck,
@@ -176,7 +176,7 @@ impl Control {
             meta: MetaClient::default(),
             introduction: None,
             is_introduced: false,
-            calls: SortedMap::new(),
+            calls: BTreeMap::new(),
             next_ticket: 1,
             quorum_probe: QuorumProbe::default(),
             id_check: ClusterIdCheck::default(),
@@ -598,7 +598,7 @@ impl Control {
     fn send_calls(&mut self, env: &mut dyn Env) {
         let Some(conn) = self.usable() else { return };
         let now = env.now();
-        let withheld = if self.awaits_snapshot() { self.lapsed_leases(now) } else { SortedSet::new() };
+        let withheld = if self.awaits_snapshot() { self.lapsed_leases(now) } else { BTreeSet::new() };
 
         for (ticket, call) in &mut self.calls {
             if self.meta.waits_for(*ticket) || call.retry_at > now {
@@ -616,7 +616,7 @@ impl Control {
         }
     }
 
-    fn lapsed_leases(&self, now: Mono) -> SortedSet<u64> {
+    fn lapsed_leases(&self, now: Mono) -> BTreeSet<u64> {
         self.calls.values().filter_map(|call| call.lapsed_lease(now)).collect()
     }
 

@@ -19,11 +19,11 @@ use crate::stalls::{StallNote, Stalls};
 use crate::subscriptions::{Subscriber, Subscription};
 use crate::usage::ImageUsage;
 use crate::watch::Watch;
-use collections::SortedMap;
 use placement::Program;
 use placement::connectivity::LinkFault;
 use placement::stalls::Blocker;
 use reactor::{CloseReason, ConnId, Env, Event, Frame, Mono, Service, Token, frames};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use wire::access::Key;
 use wire::control::{Change, MetaRequest};
@@ -53,7 +53,7 @@ pub struct ClientCore {
     reach: Reach,
     watch: Option<Watch>,
     /// The caller's own metadata requests.
-    meta_calls: SortedMap<CallId, AdminTicket>,
+    meta_calls: BTreeMap<CallId, AdminTicket>,
     /// When the earliest timer is due.
     armed: Option<Mono>,
     /// The client held a volume at the last tick. Its lease is then too short for idle ticks.
@@ -71,7 +71,7 @@ impl ClientCore {
             stalls: Stalls::default(),
             reach: Reach::default(),
             watch: None,
-            meta_calls: SortedMap::new(),
+            meta_calls: BTreeMap::new(),
             armed: None,
             holds_volume: false,
         }

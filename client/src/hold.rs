@@ -42,7 +42,6 @@ use crate::options::OpenMode;
 use crate::planted::Bug;
 use admission::UsedAdmissions;
 use claim::{ClaimRuling, Kinship};
-use collections::SortedMap;
 use grace::GracePeriod;
 use lease::HoldLease;
 use placement::{Hold, key, pg_of};
@@ -51,6 +50,7 @@ use reactor::{Env, Mono, OUTAGE_LOG};
 use records::HoldChange;
 use release::Releases;
 use reservation::{ReservationWait, Reservations};
+use std::collections::BTreeMap;
 use wire::control::{KeyValue, MetaReply, MetaRequest};
 use wire::{HoldNumber, ImageId, ObjectId, SessionId, Status};
 
@@ -118,7 +118,7 @@ fn one_object_per_pg(image: &OpenImage) -> Vec<u64> {
 pub(crate) struct Holds {
     acquisitions: Vec<Acquisition>,
     /// The acquisitions' calls. One may outlive its acquisition, which has a deadline of its own.
-    calls: SortedMap<CallId, AdminTicket>,
+    calls: BTreeMap<CallId, AdminTicket>,
     lease: HoldLease,
     releases: Releases,
     reservations: Reservations,
@@ -131,7 +131,7 @@ impl Holds {
     pub(crate) fn new() -> Self {
         Self {
             acquisitions: Vec::new(),
-            calls: SortedMap::new(),
+            calls: BTreeMap::new(),
             lease: HoldLease::new(SessionId(0)),
             releases: Releases::default(),
             reservations: Reservations::default(),

@@ -51,11 +51,10 @@ use crate::share::{Contention, RESERVES_MAX};
 use crate::slab::Slab;
 use crate::spread::Spread;
 use crate::usage::{ImageUsage, Usage};
-use collections::{SortedMap, SortedSet};
 use reactor::invariant::{OrBug, holds, impossible};
 use reactor::session::LinkStage;
 use reactor::{Backoff, Env, IoBuf, Mono};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use wire::{BLOCK_BYTES, ImageId, PoolId, SessionId};
 
 /// How long an operation takes at most where nothing is wrong, in milliseconds.
@@ -104,9 +103,9 @@ pub(crate) struct Io {
     parts: Slab<Part>,
     spreads: Slab<Spread>,
     /// Scans stay until their results are taken.
-    scans: SortedMap<Ticket, Scanning>,
+    scans: BTreeMap<Ticket, Scanning>,
     /// The parts that wait for each probe.
-    probes: SortedMap<PartIndex, Vec<PartIndex>>,
+    probes: BTreeMap<PartIndex, Vec<PartIndex>>,
     order: OrderTable,
     /// Set if each image has a share.
     contention: Option<Contention>,
@@ -134,7 +133,7 @@ pub(crate) struct Io {
     /// Successors whose first change has come.
     successions: VecDeque<ImageHandle>,
     /// Pools in which ancestors of open images were met.
-    ancestor_pools: SortedSet<PoolId>,
+    ancestor_pools: BTreeSet<PoolId>,
     /// An image has gone, or the map has to follow another pool or image.
     needs_other_keys: bool,
     counters: Counters,
@@ -151,8 +150,8 @@ impl Io {
             ops: Slab::new(OPS_MAX),
             parts: Slab::new(PARTS_MAX + PROBES_MAX),
             spreads: Slab::new(IN_FLIGHT_MAX),
-            scans: SortedMap::new(),
-            probes: SortedMap::new(),
+            scans: BTreeMap::new(),
+            probes: BTreeMap::new(),
             order: OrderTable::new(),
             contention: None,
             copy_pauses: CopyPauses::new(),
@@ -168,7 +167,7 @@ impl Io {
             done: VecDeque::with_capacity(IN_FLIGHT_MAX),
             announced: VecDeque::new(),
             successions: VecDeque::new(),
-            ancestor_pools: SortedSet::new(),
+            ancestor_pools: BTreeSet::new(),
             needs_other_keys: false,
             counters: Counters::default(),
         }
@@ -277,7 +276,7 @@ impl Io {
 
     /// What is done with the images that are open.
     pub(crate) fn usages(&self, map: &ClusterMap) -> Vec<ImageUsage> {
-        let mut all: SortedMap<ImageId, ImageUsage> = SortedMap::new();
+        let mut all: BTreeMap<ImageId, ImageUsage> = BTreeMap::new();
         for image in self.images.values().filter(|image| image.proxy_for.is_none()) {
             let name = || map.image(image.id).map(|image| image.name.clone()).unwrap_or_default();
             let sum = all.entry(image.id).or_insert_with(|| ImageUsage {

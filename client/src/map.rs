@@ -15,7 +15,6 @@ pub use host::Host;
 use crate::index::{NIL, PeerIndex};
 use crate::stored_hold::StoredHold;
 use classes::DiskClasses;
-use collections::{SortedMap, SortedSet};
 use placement::connectivity::{NETWORK_VERDICT, NetworkVerdict};
 use placement::key::Key;
 use placement::layers::{self, Snapshot};
@@ -24,6 +23,7 @@ use placement::tenants::{SUSPENDED, TenantSet};
 use placement::{FromJson, Hold, Image, Live, Node, PgRecord, Pool, Successor, key};
 use reactor::invariant::OrBug;
 use records::update;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::control::{Change, KeyValue};
 use wire::shard::{Code, DATA_SHARDS, Position};
@@ -100,39 +100,39 @@ pub(crate) struct MapChange {
 
 #[derive(Default)]
 pub(crate) struct ClusterMap {
-    nodes: SortedMap<NodeId, Node>,
-    live: SortedMap<NodeId, Live>,
-    live_revisions: SortedMap<NodeId, Revision>,
+    nodes: BTreeMap<NodeId, Node>,
+    live: BTreeMap<NodeId, Live>,
+    live_revisions: BTreeMap<NodeId, Revision>,
     verdict: NetworkVerdict,
     host: Option<Host>,
     /// The nodes on that host.
-    local: SortedSet<NodeId>,
+    local: BTreeSet<NodeId>,
     /// The slices on that host that are in good health.
-    near: SortedSet<SliceId>,
+    near: BTreeSet<SliceId>,
     classes: DiskClasses,
-    pools: SortedMap<PoolId, Pool>,
-    images: SortedMap<ImageId, (Image, Revision)>,
+    pools: BTreeMap<PoolId, Pool>,
+    images: BTreeMap<ImageId, (Image, Revision)>,
     /// Who holds images, as far as they are open, and whether that client lives.
-    holds: SortedMap<ImageId, (StoredHold, Revision)>,
+    holds: BTreeMap<ImageId, (StoredHold, Revision)>,
     /// The session behind each sign of life.
-    alive: SortedMap<ImageId, String>,
+    alive: BTreeMap<ImageId, String>,
     /// The hosts that are admitted for migrations, by their keys, each with the revision of its record.
-    admitted: SortedMap<String, (String, Revision)>,
-    generations: SortedMap<ImageId, u64>,
+    admitted: BTreeMap<String, (String, Revision)>,
+    generations: BTreeMap<ImageId, u64>,
     /// Empty unless somebody subscribes to these records.
     suspended: TenantSet,
-    snapshots: SortedMap<(ImageId, Layer), Snapshot>,
+    snapshots: BTreeMap<(ImageId, Layer), Snapshot>,
     /// Each PG's members that act and are in sync.
-    copies: SortedMap<PgId, Vec<SliceId>>,
+    copies: BTreeMap<PgId, Vec<SliceId>>,
     /// The same for coded pools, each with its position.
-    shards: SortedMap<PgId, Vec<(SliceId, Position)>>,
+    shards: BTreeMap<PgId, Vec<(SliceId, Position)>>,
     /// Which of them is asked for each data position.
-    data_members: SortedMap<PgId, DataMembers>,
+    data_members: BTreeMap<PgId, DataMembers>,
     /// Slices that are failing, or whose nodes are stopping.
-    departing: SortedSet<SliceId>,
+    departing: BTreeSet<SliceId>,
     /// The slices of live nodes.
-    slices: SortedMap<SliceId, Endpoint>,
-    pgs: SortedMap<PoolId, Vec<PgEntry>>,
+    slices: BTreeMap<SliceId, Endpoint>,
+    pgs: BTreeMap<PoolId, Vec<PgEntry>>,
     /// PGs changed since the last `resolve`.
     dirty: Vec<PgId>,
 }

@@ -21,9 +21,9 @@ use crate::map::Revisions;
 use crate::near::OwnChanges;
 use crate::op::ImageHandle;
 use crate::part::IoKind;
-use collections::SortedMap;
 use reactor::invariant::OrBug;
 use reactor::{IoBuf, Mono};
+use std::collections::BTreeMap;
 use wire::{HoldNumber, ImageId, Layer, PoolId};
 
 /// Jobs of one owner at one worker. A channel has room for as many jobs, and as many outcomes.
@@ -163,7 +163,7 @@ pub(crate) struct Offload {
     depth: Peak,
     /// Jobs that it carries out for others.
     jobs: usize,
-    proxies: SortedMap<(OwnerId, JobTarget), Proxy>,
+    proxies: BTreeMap<(OwnerId, JobTarget), Proxy>,
 }
 
 impl Offload {
@@ -175,7 +175,7 @@ impl Offload {
             offloaded: 0,
             depth: Peak::default(),
             jobs: 0,
-            proxies: SortedMap::new(),
+            proxies: BTreeMap::new(),
         }
     }
 

@@ -16,11 +16,11 @@ use crate::options::OpenMode;
 use crate::pin::{Pin, UserHistory};
 use crate::subscriptions::{Subscriber, Subscription};
 use crate::zeroes;
-use collections::SortedMap;
 use placement::access::MayOpen;
 use placement::{FromJson, Image, key, layers, tenants};
 use reactor::invariant::{OrBug, impossible};
 use reactor::{Env, Mono};
+use std::collections::BTreeMap;
 use wire::access::Denial;
 use wire::control::{KeyValue, MetaReply, MetaRequest};
 use wire::query::Query;
@@ -205,7 +205,7 @@ enum OpenCall {
 #[derive(Default)]
 pub(crate) struct Openings {
     pending: Vec<Opening>,
-    calls: SortedMap<CallId, OpenCall>,
+    calls: BTreeMap<CallId, OpenCall>,
     reads_labels: bool,
     is_at_most_once: bool,
     obeys_suspensions: bool,

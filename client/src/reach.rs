@@ -21,12 +21,12 @@ use crate::map::{ClusterMap, Endpoint};
 use crate::peer::{OVERDUE_MS, PeerWait, SLOW_MS};
 use crate::subscriptions::{Subscriber, Subscription, node_keys};
 use baselines::Baselines;
-use collections::{SortedMap, SortedSet};
 use misses::Misses;
 use path::ProbedPath;
 use placement::connectivity::LinkFault;
 use placement::stalls::{Miss, MissTarget};
 use reactor::{Env, Event, LoopClock};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::{FrameKind, ImageId, NodeId};
 
@@ -82,10 +82,10 @@ struct Sightings {
 #[derive(Default)]
 pub(crate) struct Reach {
     clock: LoopClock<STEP_MS_MAX>,
-    sightings: SortedMap<MissTarget, Sightings>,
+    sightings: BTreeMap<MissTarget, Sightings>,
     /// At most one for each live node and each known leader.
-    paths: SortedMap<MissTarget, ProbedPath>,
-    leaders: SortedMap<ImageId, KnownLeader>,
+    paths: BTreeMap<MissTarget, ProbedPath>,
+    leaders: BTreeMap<ImageId, KnownLeader>,
     pub baselines: Baselines,
     misses: Misses,
     isolated_since_ms: Option<u64>,
@@ -335,7 +335,7 @@ impl Reach {
 
     fn avoid_faulty_nodes(&self, env: &mut dyn Env, cx: &mut ClientContext) {
         let missed = self.misses.active().filter_map(|miss| miss.target.node());
-        let avoided: SortedSet<NodeId> = missed.chain(cx.map.excluded()).collect();
+        let avoided: BTreeSet<NodeId> = missed.chain(cx.map.excluded()).collect();
 
         cx.control.set_avoided(avoided.iter().filter_map(|node| cx.map.control_addr(*node)));
         cx.io.avoid(env, &cx.map, &avoided);

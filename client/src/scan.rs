@@ -2,7 +2,6 @@
 //! the image's objects, so the cost follows what the image stores, not its size.
 
 use crate::error::IoError;
-use collections::SortedMap;
 use reactor::invariant::OrBug;
 use std::collections::BTreeMap;
 use wire::layers::{Question, SpaceKey};
@@ -27,7 +26,7 @@ pub struct ImageScan {
 /// The answer to an `ImageScan`.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ScanResult {
-    found: SortedMap<u64, u64>,
+    found: BTreeMap<u64, u64>,
     next_object: Option<u64>,
 }
 
@@ -179,7 +178,7 @@ pub(crate) struct Scanning {
     window: Option<ScanWindow>,
     result: ScanResult,
     /// By the index of the PG.
-    lanes: SortedMap<u32, ScanLane>,
+    lanes: BTreeMap<u32, ScanLane>,
     /// The next one is last.
     pending: Vec<PendingPg>,
     /// The pool's count in the map that the next request goes by.
@@ -194,7 +193,7 @@ impl Scanning {
             question,
             window: window.filter(|_| question != Question::Space),
             result: ScanResult::default(),
-            lanes: SortedMap::new(),
+            lanes: BTreeMap::new(),
             pending: Vec::new(),
             pg_count: 1,
             names_pool: None,

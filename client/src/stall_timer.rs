@@ -1,8 +1,8 @@
 //! Measures how long requests wait, by sampling.
 
-use collections::SortedMap;
 use placement::stalls::STALL_MS;
 use reactor::{LoopClock, Mono};
+use std::collections::BTreeMap;
 
 pub(crate) const SAMPLE_INTERVAL_MS: u64 = 1_000;
 /// The most that one sample adds. While a program is stopped or does not poll, its answers may lie unread.
@@ -14,7 +14,7 @@ pub(crate) const NS_PER_MS: u64 = 1_000_000;
 pub struct StallTimer {
     clock: LoopClock<STEP_MS_MAX>,
     /// By the number of the request.
-    waited_ms: SortedMap<u64, u64>,
+    waited_ms: BTreeMap<u64, u64>,
 }
 
 impl StallTimer {

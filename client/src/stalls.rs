@@ -9,12 +9,12 @@ mod log;
 use crate::context::ClientContext;
 use crate::planted::Bug;
 use crate::stall_timer::{SAMPLE_INTERVAL_MS, StallTimer};
-use collections::SortedMap;
 use log::StallLog;
 use placement::stalls::{
     BLOCKERS_MAX, Blocker, MISSES_MAX, Miss, REPORT_INTERVAL_MS, STALL_MS, StallReport, StalledRequests,
 };
 use reactor::{ConnId, Env, Mono, Shortage, frames};
+use std::collections::BTreeMap;
 use wire::ImageId;
 use wire::control::ControlMsg;
 
@@ -52,7 +52,7 @@ struct SentReport {
 pub(crate) struct Stalls {
     next_sample: Mono,
     timer: StallTimer,
-    notes: SortedMap<ImageId, KeptNote>,
+    notes: BTreeMap<ImageId, KeptNote>,
     report: StallReport,
     sent: Option<SentReport>,
     log: StallLog,
@@ -117,7 +117,7 @@ impl Stalls {
             all.push(StalledRequests::new(note.image, note.blocker, note.count, note.waited_ms));
         }
 
-        let mut by_blocker: SortedMap<Blocker, StalledRequests> = SortedMap::new();
+        let mut by_blocker: BTreeMap<Blocker, StalledRequests> = BTreeMap::new();
         for mut requests in all {
             requests.blocker = Self::root_cause(env, cx, requests.blocker);
             by_blocker

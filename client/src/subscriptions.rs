@@ -2,9 +2,9 @@
 
 use crate::op::{AdminTicket, ImageHandle};
 use crate::options::OpenMode;
-use collections::SortedMap;
 use placement::connectivity::NETWORK_VERDICT;
 use placement::{Handle, ImagePools, key, layers};
+use std::collections::BTreeMap;
 use wire::{ImageId, Layer, PoolId};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,7 +58,7 @@ pub(crate) fn image_keys(pools: ImagePools, id: ImageId, snapshot: Option<Layer>
 
 #[derive(Default)]
 pub(crate) struct Subscriptions {
-    all: SortedMap<Subscriber, Subscription>,
+    all: BTreeMap<Subscriber, Subscription>,
 }
 
 impl Subscriptions {

@@ -2,7 +2,7 @@
 //! connection, into the changes since the last one.
 
 use crate::op::AdminTicket;
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use wire::Revision;
 use wire::control::{Change, KeyValue};
@@ -27,7 +27,7 @@ pub(crate) struct Watch {
     pub ticket: AdminTicket,
     prefixes: Vec<String>,
     /// The keys as last reported; `None` before the first report.
-    mirror: Option<SortedMap<String, KeyVersion>>,
+    mirror: Option<BTreeMap<String, KeyVersion>>,
 }
 
 impl Watch {
@@ -69,7 +69,7 @@ impl Watch {
 
         let mut seen = Vec::new();
         // A transaction may write a key several times, at one revision: the last counts.
-        let last: SortedMap<&str, usize> =
+        let last: BTreeMap<&str, usize> =
             changes.iter().enumerate().map(|(at, change)| (key_and_item(change).0, at)).collect();
         for (at, change) in changes.iter().enumerate() {
             let (key, item) = key_and_item(change);

@@ -9,9 +9,8 @@ use crate::machine::Publication;
 use crate::planted::Planted;
 use crate::requests::Requests;
 use crate::status::MetaCounters;
-use collections::SortedSet;
 use reactor::{DiskIndex, Env};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use wire::control::{Change, KeyValue, MetaReply, VoterAddress};
 use wire::{ClusterId, GroupId, NodeId, Revision};
 
@@ -58,7 +57,7 @@ impl MetaConfig {
         }
 
         let count = self.voters.len();
-        let has_duplicates = SortedSet::from_iter(&self.voters).len() != count;
+        let has_duplicates = BTreeSet::from_iter(&self.voters).len() != count;
         if self.is_founder() && (has_duplicates || count > VOTERS_MAX || count.is_multiple_of(2)) {
             return Err(MetaError::Config("voters must be 1, 3, 5 or 7 different nodes"));
         }

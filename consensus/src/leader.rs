@@ -20,10 +20,9 @@ use crate::codec::{Command, Op, RequestId, TxnDecision};
 use crate::kv::{Kv, item_bytes};
 use crate::machine::{LeaseEvent, StateMachine};
 use crate::planted::{Bug, Planted};
-use collections::{SortedMap, SortedSet};
 use reactor::Mono;
 use reactor::invariant::holds;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use wire::Status;
 use wire::control::{Compare, Write};
 
@@ -125,13 +124,13 @@ pub enum RenewalDecision {
 /// The leader's own knowledge.
 pub struct LeaderState {
     proposals: VecDeque<Proposal>,
-    deadlines: SortedMap<u64, Mono>,
+    deadlines: BTreeMap<u64, Mono>,
     /// The leases of former leaders that have been neither renewed nor backdated.
-    inherited: SortedSet<u64>,
+    inherited: BTreeSet<u64>,
     /// For how long no lease can have been renewed when this leader began.
     vacancy_ns: u64,
     /// The leases that are left to run out.
-    suspended: SortedSet<u64>,
+    suspended: BTreeSet<u64>,
     /// How long all leases outlast their deadlines.
     grace_ms: u64,
     planted: Planted,
@@ -143,10 +142,10 @@ impl LeaderState {
     pub fn new(machine: &StateMachine, renewed_before: Mono, now: Mono, planted: Planted) -> Self {
         let mut this = Self {
             proposals: VecDeque::new(),
-            deadlines: SortedMap::new(),
-            inherited: SortedSet::new(),
+            deadlines: BTreeMap::new(),
+            inherited: BTreeSet::new(),
             vacancy_ns: now.since(renewed_before),
-            suspended: SortedSet::new(),
+            suspended: BTreeSet::new(),
             grace_ms: 0,
             planted,
         };
@@ -185,7 +184,7 @@ impl LeaderState {
         }
     }
 
-    pub fn suspend_renewals(&mut self, leases: SortedSet<u64>) {
+    pub fn suspend_renewals(&mut self, leases: BTreeSet<u64>) {
         self.suspended = leases;
     }
 
@@ -282,7 +281,7 @@ impl LeaderState {
         let mut durable: i64 = 0;
         let mut ephemeral: i64 = 0;
         let mut priority = Priority::Existing;
-        for key in SortedSet::from_iter(named) {
+        for key in BTreeSet::from_iter(named) {
             let before = self.view(machine, key);
             let after = writes.iter().fold(before, |view, write| view.after(key, write, u64::MAX));
 

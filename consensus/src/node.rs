@@ -30,10 +30,9 @@ use crate::running::Running;
 use crate::stalled::{HUNG, RegionFault, Watchdog};
 use crate::status::{DiskPace, MetaCounters, MetaStatus, Standing};
 use crate::waiting::Waiting;
-use collections::SortedSet;
 use reactor::invariant::{OrBug, holds};
 use reactor::{DiskError, DiskOp, Env, LoopClock, Mono, Token};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use wire::Revision;
 use wire::control::MetaRequest;
 use wire::{NodeId, Status};
@@ -397,7 +396,7 @@ impl MetaNode {
     }
 
     /// Has this leader answer the renewals of exactly these leases with `Busy`. They do not end before their time.
-    pub fn suspend_renewals(&mut self, leases: SortedSet<u64>) {
+    pub fn suspend_renewals(&mut self, leases: BTreeSet<u64>) {
         if let Phase::Running(running) = &mut self.phase {
             running.suspend_renewals(leases);
         }

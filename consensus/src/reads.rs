@@ -10,8 +10,8 @@ use crate::bounds::{CONFIRM_MAX, RANGE_BYTES_MAX, RANGE_ITEMS_MAX, RETRY_TICKS, 
 use crate::codec::RequestId;
 use crate::kv::Kv;
 use crate::requests::{RequestStage, Requests};
-use collections::SortedMap;
 use reactor::invariant::holds;
+use std::collections::BTreeMap;
 use wire::NodeId;
 use wire::control::{KeyValue, MetaReply};
 use wire::layout::Field;
@@ -68,9 +68,9 @@ pub struct ReadRounds {
     session: u64,
     last_number: u64,
     next: ReadRound,
-    in_flight: SortedMap<u64, ReadRound>,
+    in_flight: BTreeMap<u64, ReadRound>,
     /// The rounds that have been repeated. They hold at most `CONFIRM_MAX` requests, and take no room from new ones.
-    overdue: SortedMap<u64, ReadRound>,
+    overdue: BTreeMap<u64, ReadRound>,
 }
 
 impl ReadRounds {
@@ -79,8 +79,8 @@ impl ReadRounds {
             session,
             last_number: 0,
             next: ReadRound::default(),
-            in_flight: SortedMap::new(),
-            overdue: SortedMap::new(),
+            in_flight: BTreeMap::new(),
+            overdue: BTreeMap::new(),
         }
     }
 

@@ -8,9 +8,9 @@
 
 use crate::bounds::{REQUEST_DEADLINE_MS, REQUESTS_MAX, RETRY_TICKS};
 use crate::codec::RequestId;
-use collections::SortedMap;
 use reactor::Mono;
 use reactor::invariant::holds;
+use std::collections::BTreeMap;
 use wire::Status;
 use wire::control::{MetaReply, MetaRequest};
 
@@ -50,13 +50,13 @@ pub struct Requests {
     session: u64,
     next_seq: u64,
     /// By their sequence numbers.
-    pending: SortedMap<u64, PendingRequest>,
+    pending: BTreeMap<u64, PendingRequest>,
     answers: Vec<TicketReply>,
 }
 
 impl Requests {
     pub fn new(session: u64) -> Self {
-        Self { session, next_seq: 1, pending: SortedMap::new(), answers: Vec::new() }
+        Self { session, next_seq: 1, pending: BTreeMap::new(), answers: Vec::new() }
     }
 
     /// The number that identifies this run of this node.

@@ -11,8 +11,8 @@ use crate::bounds::{CHECKSUM_CHUNKS, CHUNK_BYTES, CHUNK_RETRIES_MAX, CHUNK_RETRY
 use crate::codec::Chunk;
 use crate::kv::Kv;
 use crate::machine::image::{Decoder, Encoder, ImageError, StateImage};
-use collections::SortedMap;
 use reactor::invariant::holds;
+use std::collections::BTreeMap;
 use wire::NodeId;
 
 /// A receiver gives up when the sender has.
@@ -106,7 +106,7 @@ pub struct ChunkReceipt {
 #[derive(Debug, Default)]
 pub struct Transfers {
     last_number: u64,
-    outgoing: SortedMap<NodeId, Outgoing>,
+    outgoing: BTreeMap<NodeId, Outgoing>,
     incoming: Option<Incoming>,
 }
 

@@ -20,9 +20,9 @@ use crate::journal::{FillGrant, InitialState};
 use crate::members::KnownVoters;
 use crate::planted::Bug;
 use crate::region::Bootstrap;
-use collections::{SortedMap, SortedSet};
 use reactor::invariant::holds;
 use reactor::{Env, Token};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::VoterAddress;
 use wire::{NodeId, Revision};
 
@@ -46,7 +46,7 @@ pub struct Waiting {
     /// A grant counts only if it repeats this number, so one for an earlier wait does not.
     nonce: u64,
     ticks: u64,
-    peers: SortedMap<NodeId, Peer>,
+    peers: BTreeMap<NodeId, Peer>,
     /// The earlier writes that may still change the region.
     in_flight: Vec<Token>,
     grant: Option<FillGrant>,
@@ -60,7 +60,7 @@ impl Waiting {
             are_disks_free: false,
             nonce: env.random(),
             ticks: 0,
-            peers: SortedMap::new(),
+            peers: BTreeMap::new(),
             in_flight,
             grant: None,
             successors: None,
@@ -120,7 +120,7 @@ impl Waiting {
             return;
         }
 
-        for node in SortedSet::from_iter(config.voters.iter().chain(&config.remembered)) {
+        for node in BTreeSet::from_iter(config.voters.iter().chain(&config.remembered)) {
             if *node != config.node {
                 self.announce(ctx, *node);
             }

@@ -16,10 +16,10 @@ use crate::slab::{Key, Slab};
 use crate::stripe::Decoded;
 use crate::ticket;
 use crate::vote::Confirmation;
-use collections::{SortedMap, SortedSet};
 use engine_store::{ObjectData, StoreError};
 use reactor::invariant::OrBug;
 use reactor::{Env, Mono};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, OBJECT_BYTES, ObjectId, PgId, PoolId};
 
 /// Stacks that one core compacts at once while no client is waiting.
@@ -88,9 +88,9 @@ pub(crate) struct DuePass {
 }
 
 pub(crate) struct Compactor {
-    due: SortedMap<ImageId, WantedPasses>,
+    due: BTreeMap<ImageId, WantedPasses>,
     /// The same images in the order of time.
-    queue: SortedSet<(Mono, ImageId)>,
+    queue: BTreeSet<(Mono, ImageId)>,
     /// No pass begins earlier; `None` with nothing to do.
     next: Option<Mono>,
     pub(crate) pass: Option<CompactionPass>,
@@ -100,8 +100,8 @@ pub(crate) struct Compactor {
 impl Compactor {
     pub(crate) fn new() -> Self {
         Self {
-            due: SortedMap::new(),
-            queue: SortedSet::new(),
+            due: BTreeMap::new(),
+            queue: BTreeSet::new(),
             next: None,
             pass: None,
             jobs: Slab::with_capacity(COMPACTION_PARALLEL),
@@ -173,9 +173,9 @@ impl Compactor {
 
 impl Shared {
     /// See `Seen::compacting`.
-    pub(crate) fn compaction_progress(&self) -> SortedMap<ImageId, u64> {
+    pub(crate) fn compaction_progress(&self) -> BTreeMap<ImageId, u64> {
         let waiting = self.compactor.due.keys().take(REPORTED_MAX);
-        let mut progress: SortedMap<ImageId, u64> = waiting.map(|image| (*image, 0)).collect();
+        let mut progress: BTreeMap<ImageId, u64> = waiting.map(|image| (*image, 0)).collect();
 
         if let Some(pass) = &self.compactor.pass {
             // Each slice stands for an equal part of the image.

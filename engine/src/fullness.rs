@@ -8,10 +8,10 @@
 //! is asked to try again for a while before it is refused.
 
 use crate::shared::Shared;
-use collections::{SortedMap, SortedSet};
 use placement::{EVICTION_GRACE_MS, Settings};
 use reactor::Mono;
 use reactor::invariant::OrBug;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::SliceId;
 
 /// How long a slice counts as full after its last report, in milliseconds. By then the metadata lists it.
@@ -20,20 +20,20 @@ const VALID_MS: u64 = 3_000;
 /// What the metadata says of full slices, and of the ways to make room on them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct FullSlices {
-    pub slices: SortedSet<SliceId>,
+    pub slices: BTreeSet<SliceId>,
     /// The cluster lacks hardware, so the director may make room on them.
     pub may_evict: bool,
     /// The slices that are not expected back. Their copies are made again, which may need the room that compaction frees.
-    pub written_off: SortedSet<SliceId>,
+    pub written_off: BTreeSet<SliceId>,
 }
 
 /// What a core has seen itself.
 #[derive(Debug, Default)]
 pub(crate) struct JustFull {
     /// The slices that were full a moment ago, and until when that counts.
-    reported: SortedMap<SliceId, Mono>,
+    reported: BTreeMap<SliceId, Mono>,
     /// Since which tick each slice has been reported or listed.
-    since: SortedMap<SliceId, Mono>,
+    since: BTreeMap<SliceId, Mono>,
 }
 
 impl JustFull {

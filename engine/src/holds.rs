@@ -15,7 +15,7 @@
 //! - Only the metadata store frees an image.
 
 use crate::op::OpKind;
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use wire::{Header, HoldNumber, ImageId, Status};
 
 /// The most images whose holds are learned from clients. Further ones count only when the control core reports them.
@@ -35,9 +35,9 @@ struct Hold {
 /// The holds of all images that were ever held.
 #[derive(Debug, Default)]
 pub(crate) struct Holds {
-    by_image: SortedMap<ImageId, Hold>,
+    by_image: BTreeMap<ImageId, Hold>,
     /// The generations of the images whose contents were ever replaced.
-    generations: SortedMap<ImageId, u64>,
+    generations: BTreeMap<ImageId, u64>,
 }
 
 impl Holds {

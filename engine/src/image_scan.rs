@@ -17,11 +17,11 @@ use crate::scan_cursors::FIRST_PAGE;
 use crate::share::BackgroundTurn;
 use crate::shared::Shared;
 use crate::stripe::ALL_BLOCKS;
-use collections::SortedMap;
 use engine_store::SliceStore;
 use placement::layers::{ALL_IMAGES, space_key};
 use placement::tree::{difference, flattened};
 use reactor::Mono;
+use std::collections::BTreeMap;
 use wire::layers::{Level, Question, SpaceKey, blocks};
 use wire::{FrameKind, Header, Layer, ObjectId, Status};
 
@@ -36,7 +36,7 @@ pub(crate) const PAGE_UNDECODABLE_MAX: usize = 256;
 
 /// The pairs of one reply: blocks by `SpaceKey`, or masks by object index.
 struct ScanPage {
-    pairs: SortedMap<u64, u64>,
+    pairs: BTreeMap<u64, u64>,
     /// The scan is of all images, so keys name the image, too.
     is_of_all: bool,
     /// The objects examined.
@@ -159,7 +159,7 @@ impl Shared {
         let pg = request.pg;
         let store = self.store_ref(at).filter(|_| self.group(at, pg).is_some()).ok_or(Status::NotActive)?;
         let mut page =
-            ScanPage { pairs: SortedMap::new(), is_of_all: is_of_all(request), work: 0, next: Some(from) };
+            ScanPage { pairs: BTreeMap::new(), is_of_all: is_of_all(request), work: 0, next: Some(from) };
 
         // Layers are not images. And only the objects can show that nothing has changed, since shared writers take no hold.
         let mut is_empty = request.object.layer() != Layer::BASE;

@@ -13,10 +13,10 @@
 use crate::hash::Table;
 use crate::op::OpKind;
 use crate::shared::Shared;
-use collections::SortedSet;
 use engine_store::MirroredImages;
 use placement::files::{COPIES, DATA_AT, VOLUME_BYTES};
 use placement::skips::Skips;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use wire::{BLOCK_BYTES, Header, ImageId, OBJECT_BYTES, ObjectId, PoolId, Revision, Status};
 
@@ -36,14 +36,14 @@ pub struct ImageEnd {
 pub(crate) struct Images {
     ends: Table<ImageId, ImageEnd>,
     /// The file systems and stores among them.
-    volumes: Arc<SortedSet<ImageId>>,
+    volumes: Arc<BTreeSet<ImageId>>,
     /// Numbers are never reused: a lower one that is not listed has been removed, unless it was skipped.
     complete_below: ImageId,
     pub(crate) skips: Arc<Skips>,
     /// Some image has had a names pool since this core started.
     pub(crate) has_names_pools: bool,
     /// See `ToData::OverQuota`.
-    pub(crate) over_quota: Option<Arc<SortedSet<ImageId>>>,
+    pub(crate) over_quota: Option<Arc<BTreeSet<ImageId>>>,
 }
 
 impl Images {

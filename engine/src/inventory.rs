@@ -4,9 +4,9 @@
 //! Only pools none of whose placement groups is active yet are asked about, so that what was counted stays true. A slice is
 //! gone over in bounded steps, beside everything else.
 
-use collections::{SortedMap, SortedSet};
 use engine_store::{ListEntry, SliceStore};
 use placement::pg_of;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::shard::{Code, WIDTH_MAX};
 use wire::{Epoch, ImageId, Layer, ObjectId, PgId, PoolId};
 
@@ -16,22 +16,22 @@ pub struct SliceInventory {
     /// The highest epoch of a change.
     pub epoch: Epoch,
     /// The placement groups of which it holds something, for every pool that was asked about.
-    pub pgs: SortedMap<PoolId, SortedSet<u32>>,
+    pub pgs: BTreeMap<PoolId, BTreeSet<u32>>,
     /// The code of every pool of which it holds shards.
-    pub codes: SortedMap<PoolId, Code>,
+    pub codes: BTreeMap<PoolId, Code>,
     /// Those shards by position, for the pools that were asked about.
-    pub shards: SortedMap<PgId, [u64; WIDTH_MAX]>,
+    pub shards: BTreeMap<PgId, [u64; WIDTH_MAX]>,
     /// Objects of each image, up to its last one.
-    pub images: SortedMap<(PoolId, ImageId), u64>,
+    pub images: BTreeMap<(PoolId, ImageId), u64>,
     /// The same, up to the last one that has data and no object above it: a shrink leaves whiteouts past the end.
-    pub data: SortedMap<(PoolId, ImageId), u64>,
+    pub data: BTreeMap<(PoolId, ImageId), u64>,
     /// The highest epoch of a change of each image, in any layer.
-    pub epochs: SortedMap<ImageId, Epoch>,
+    pub epochs: BTreeMap<ImageId, Epoch>,
 }
 
 impl SliceInventory {
     /// Adds an object. `pools` are those that were asked about, with their numbers of PGs.
-    pub(crate) fn count(&mut self, store: &SliceStore, entry: &ListEntry, pools: &SortedMap<PoolId, u32>) {
+    pub(crate) fn count(&mut self, store: &SliceStore, entry: &ListEntry, pools: &BTreeMap<PoolId, u32>) {
         let object = entry.object;
         self.epoch = self.epoch.max(entry.version.epoch);
         let image_epoch = self.epochs.entry(object.image.base()).or_default();
@@ -65,7 +65,7 @@ impl SliceInventory {
 }
 
 /// Raises the length of an object's image, in objects, so that it includes that one.
-fn extend_to(lengths: &mut SortedMap<(PoolId, ImageId), u64>, object: ObjectId) {
+fn extend_to(lengths: &mut BTreeMap<(PoolId, ImageId), u64>, object: ObjectId) {
     let length = lengths.entry((object.pool, object.image)).or_default();
     *length = (object.index + 1).max(*length);
 }

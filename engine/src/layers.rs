@@ -6,11 +6,11 @@
 use crate::compaction::REPORTED_MAX;
 use crate::hash::Table;
 use crate::msg::{LayerChange, Record};
-use collections::{SortedMap, SortedSet};
 use placement::gaps::GAPS_KEPT;
 use placement::layers::{Layers, Lineage, Parent};
 use placement::tree::Tree;
 use reactor::Mono;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::layers::Referral;
 use wire::{ImageId, Layer, OBJECT_BYTES, ObjectId, Revision, Status};
 
@@ -37,7 +37,7 @@ pub(crate) struct Layered {
     /// The revision of the last change to any of its records.
     pub(crate) changed: Revision,
     /// Records that cannot be read; `None` is its own.
-    damaged: SortedSet<Option<Layer>>,
+    damaged: BTreeSet<Option<Layer>>,
     /// A slice has objects above its head (`core::forgotten`).
     pub(crate) is_head_too_low: bool,
     /// The image under which `LayerTable::clones` lists it.
@@ -49,7 +49,7 @@ pub(crate) struct Layered {
 /// The snapshots of an image that count for no quota: see `primary::exempt`.
 #[derive(Debug, Default)]
 pub(crate) struct Exemptions {
-    snapshots: SortedSet<Layer>,
+    snapshots: BTreeSet<Layer>,
     /// All other views, which the image's owner is charged for.
     pub(crate) charged: Tree,
     /// Differs whenever `charged` may.
@@ -136,14 +136,14 @@ impl Layered {
 pub(crate) struct LayerTable {
     pub(crate) images: Table<ImageId, Layered>,
     /// Deleted records, and the revision that has to settle first.
-    removals: SortedMap<(ImageId, Option<Layer>), Revision>,
+    removals: BTreeMap<(ImageId, Option<Layer>), Revision>,
     /// Each parent with each of its clones.
-    clones: SortedSet<(ImageId, ImageId)>,
-    unusable: SortedSet<ImageId>,
+    clones: BTreeSet<(ImageId, ImageId)>,
+    unusable: BTreeSet<ImageId>,
     /// The images whose heads have at least `GAPS_KEPT` gaps.
-    with_many_gaps: SortedSet<ImageId>,
+    with_many_gaps: BTreeSet<ImageId>,
     /// The images that have exemptions.
-    with_exemptions: SortedSet<ImageId>,
+    with_exemptions: BTreeSet<ImageId>,
     /// The last `Exemptions::generation` that was given out.
     last_generation: u64,
     pub(crate) seen: Revision,
@@ -175,8 +175,8 @@ impl LayerTable {
         revision: Revision,
         changes: &[(ImageId, LayerChange)],
         now: Mono,
-    ) -> SortedMap<ImageId, Garbage> {
-        let mut touched = SortedMap::new();
+    ) -> BTreeMap<ImageId, Garbage> {
+        let mut touched = BTreeMap::new();
         for (image, change) in changes {
             let layered = self.images.entry(*image).or_default();
             layered.changed = revision;
@@ -218,10 +218,10 @@ impl LayerTable {
     }
 
     /// Drops the views whose removal every core has seen. Returns their images.
-    pub(crate) fn settle(&mut self, settled: Revision) -> SortedSet<ImageId> {
+    pub(crate) fn settle(&mut self, settled: Revision) -> BTreeSet<ImageId> {
         self.settled = settled;
 
-        let mut touched = SortedSet::new();
+        let mut touched = BTreeSet::new();
         self.removals.retain(|(image, snapshot), revision| {
             let is_settled = *revision <= settled;
             if is_settled && let Some(layered) = self.images.get_mut(image) {
@@ -301,7 +301,7 @@ impl LayerTable {
     }
 
     /// See `Seen::unusable`.
-    pub(crate) fn unusable(&self) -> SortedSet<ImageId> {
+    pub(crate) fn unusable(&self) -> BTreeSet<ImageId> {
         if reactor::invariant::IS_TESTED {
             assert!(
                 self.images

@@ -12,7 +12,6 @@ pub use engine_store::{Cuts, DamagedPart, JournalRequest, generation};
 
 use crate::config::SliceConfig;
 use crate::load::CoreLoad;
-use collections::{SortedMap, SortedSet};
 use placement::absentee::AbsenteeUpdate;
 use placement::late::LateCopies;
 use placement::layers::{Layers, Lineage, Seen};
@@ -20,6 +19,7 @@ use placement::trouble::LostBlocks;
 use placement::{Disk, FailureReason, PgRecord, Pool, ScrubDepth, Settings};
 use reactor::session::Denials;
 use reactor::{MeshMsg, Mono};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use wire::access::Keyring;
@@ -172,7 +172,7 @@ pub enum ToData {
     /// The slices of the cluster that are so full that clients may put nothing more on them.
     Full(FullSlices),
     /// The images that are at a quota, and get no more space. `None` while the cluster has no quota of bytes.
-    OverQuota(Option<Arc<SortedSet<ImageId>>>),
+    OverQuota(Option<Arc<BTreeSet<ImageId>>>),
     /// Who may change an image.
     Hold {
         /// The image.
@@ -277,10 +277,10 @@ pub enum ToData {
         /// The slice.
         slice: SliceId,
         /// The pools whose placement groups wait for that, and how many groups each has.
-        pools: SortedMap<PoolId, u32>,
+        pools: BTreeMap<PoolId, u32>,
     },
     /// The pools that are being split, with their new numbers of PGs. Answered with `SplitsPrepared`, again and again.
-    Splits(SortedMap<PoolId, u32>),
+    Splits(BTreeMap<PoolId, u32>),
     /// The host's traffic has changed.
     Traffic(HostTraffic),
     /// A peer that the core has reported as silent is down, or has another session.
@@ -300,9 +300,9 @@ pub enum ToData {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ForgottenObjects {
     /// Images whose numbers were skipped.
-    pub images: SortedSet<ImageId>,
+    pub images: BTreeSet<ImageId>,
     /// Images with objects above their heads, and those heads.
-    pub heads: SortedMap<ImageId, Layer>,
+    pub heads: BTreeMap<ImageId, Layer>,
 }
 
 /// What passes a host's link. It explains some loss and delay.
@@ -318,7 +318,7 @@ pub struct HostTraffic {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct CoreLinks {
     /// The nodes of which it cannot reach some core, each with the session that it knows.
-    pub silent: SortedSet<(NodeId, Option<SessionId>)>,
+    pub silent: BTreeSet<(NodeId, Option<SessionId>)>,
     /// The payload that it has served and pushed in the last second.
     pub traffic_bytes: u64,
 }
@@ -353,7 +353,7 @@ pub enum ToControl {
         fault: Fault,
     },
     /// Every open slice of this core has counted its objects for these `ToData::Splits`.
-    SplitsPrepared(SortedMap<PoolId, u32>),
+    SplitsPrepared(BTreeMap<PoolId, u32>),
     /// Callers that were refused since the last such message.
     Denied(Denials),
     /// Where this core listens; sent once after start.
@@ -589,6 +589,6 @@ pub enum OrphanScope {
         /// How many PGs the pool has.
         pg_count: u32,
         /// Those whose copies all lie elsewhere and in sync.
-        settled: SortedSet<u32>,
+        settled: BTreeSet<u32>,
     },
 }

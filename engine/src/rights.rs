@@ -4,9 +4,9 @@
 use crate::hash::Table;
 use crate::session::Conn;
 use crate::shared::Shared;
-use collections::SortedSet;
 use placement::FIRST_DATA_OBJECT;
 use reactor::{ConnId, Env};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use wire::access::{Caller, Denial, Keyring, Right, Rights};
 use wire::frame::{FLAG_BACKGROUND, FLAG_FULL};
@@ -25,7 +25,7 @@ pub struct ImageName {
     /// Its tenant is suspended or removed, so no restricted key reads or writes it.
     pub is_suspended: bool,
     /// The exceptions to that: snapshots from which others' clones inherit.
-    pub open_snapshots: SortedSet<Layer>,
+    pub open_snapshots: BTreeSet<Layer>,
 }
 
 impl ImageName {

@@ -3,10 +3,9 @@
 
 use crate::config::NS_PER_S;
 use crate::slab::Key;
-use collections::SortedMap;
 use placement::Settings;
 use reactor::Mono;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroU64;
 
 /// PGs that wait for a turn, and what all of them have in flight.
@@ -53,7 +52,7 @@ pub(crate) struct Rounds {
 #[derive(Debug, Default)]
 pub(crate) struct RecoveryRound {
     /// No queue is empty.
-    queues: SortedMap<Urgency, VecDeque<Key>>,
+    queues: BTreeMap<Urgency, VecDeque<Key>>,
 }
 
 impl RecoveryRound {

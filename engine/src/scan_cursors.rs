@@ -7,8 +7,7 @@
 //!
 //! - A cursor holds only for the PG, epoch and image that it was issued for. Any other is refused, never interpreted.
 
-use collections::SortedMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use wire::{Epoch, Header, ImageId, ObjectId, PgId};
 
 /// Cursors of one core: about 2 MiB. A scan of a PG has two, and an abandoned one leaves them until newer ones evict them.
@@ -31,7 +30,7 @@ pub(crate) struct ScanPosition {
 
 #[derive(Default)]
 pub(crate) struct ScanCursors {
-    positions: SortedMap<u32, ScanPosition>,
+    positions: BTreeMap<u32, ScanPosition>,
     /// The cursors of last pages, the oldest first.
     ended: VecDeque<u32>,
     last_issued: u32,

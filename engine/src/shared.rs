@@ -33,12 +33,11 @@ use crate::share::{BackgroundShare, BackgroundTurn};
 use crate::slab::{Key, Slab};
 use crate::slices::SliceState;
 use crate::stripe::Coders;
-use collections::SortedMap;
 use placement::{Preference, Settings};
 use reactor::invariant::impossible;
 use reactor::session::Gate;
 use reactor::{ConnId, Env, Mono, Token};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use wire::frame::FLAG_BACKGROUND;
@@ -63,7 +62,7 @@ pub(crate) struct Shared {
     pub(crate) read_quota: ReadQuota,
     pub(crate) fairness: Fairness,
     pub(crate) peers: Vec<Peer>,
-    pub(crate) peer_index: SortedMap<SocketAddr, usize>,
+    pub(crate) peer_index: BTreeMap<SocketAddr, usize>,
     pub(crate) network: NetworkState,
     // Memory for all primaries, bounded per core. Each adds and removes its entries through `slab::Owned`.
     pub(crate) ops: Slab<Op>,
@@ -152,7 +151,7 @@ impl Shared {
             read_quota: ReadQuota::default(),
             fairness: Fairness::new(CLIENT_OPS_MAX),
             peers: Vec::new(),
-            peer_index: SortedMap::new(),
+            peer_index: BTreeMap::new(),
             network: NetworkState::default(),
             ops: Slab::with_capacity(CLIENT_OPS_MAX + PURGE_PARALLEL),
             entries: Slab::with_capacity(CLIENT_OPS_MAX),

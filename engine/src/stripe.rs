@@ -311,7 +311,7 @@ impl BlockMap {
 
 /// One coder for each code that a core has met. There are only 28 codes.
 #[derive(Default)]
-pub(crate) struct Coders(collections::SortedMap<Code, Coder>);
+pub(crate) struct Coders(std::collections::BTreeMap<Code, Coder>);
 
 impl Coders {
     pub(crate) fn of(&mut self, code: Code) -> &mut Coder {

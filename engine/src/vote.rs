@@ -10,9 +10,9 @@
 //! - A tie has no winner, since either side may be the last good copy.
 
 use crate::stripe::PackedBlocks;
-use collections::SortedMap;
 use engine_store::plurality;
 use ring::digest::{SHA256, digest};
+use std::collections::BTreeMap;
 use wire::layers::blocks;
 use wire::layout::Fixed;
 use wire::{BLOCK_BYTES, ObjectId, SliceId, VerifyEntry, Version};
@@ -36,9 +36,9 @@ pub(crate) fn block_hashes(data: &[u8]) -> Vec<u8> {
 /// The outcome for the blocks of one object in which copies differ.
 #[derive(Default)]
 pub(crate) struct ContentVote {
-    winners: SortedMap<usize, BlockHash>,
+    winners: BTreeMap<usize, BlockHash>,
     /// The mask of the blocks in which a copy has lost or tied, by its member's index.
-    dissenters: SortedMap<usize, u32>,
+    dissenters: BTreeMap<usize, u32>,
 }
 
 impl ContentVote {

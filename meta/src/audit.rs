@@ -18,11 +18,11 @@ use crate::note::{ELLIPSIS, TEXT_BYTES, insert_detail, truncate};
 use crate::restored::record_json;
 use crate::txn::Source;
 use classifier::Classifier;
-use collections::SortedMap;
 use placement::Program;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use wire::control::Write;
 use wire::{NodeId, Revision};
@@ -68,8 +68,8 @@ pub struct AuditEvent {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
     /// Further facts, which depend on the action.
-    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
-    pub details: SortedMap<String, Value>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub details: BTreeMap<String, Value>,
 }
 
 /// The record of one transaction.
@@ -166,7 +166,7 @@ impl AuditEvent {
             kind: kind.into(),
             name: name.to_string(),
             pool: None,
-            details: SortedMap::new(),
+            details: BTreeMap::new(),
         }
     }
 

@@ -27,10 +27,10 @@ pub(crate) mod view;
 pub use schedule::{Cadence, SCHEDULES_MAX, Schedule, Timetable, fits, is_drill, is_excluded};
 
 use crate::s3_endpoint::{Addresses, EndpointSettings};
-use collections::SortedMap;
 use placement::layers::key_of;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use wire::access::SecretId;
 use wire::{ClusterId, ImageId, Layer};
 
@@ -117,7 +117,7 @@ pub struct Job {
     /// How many of the newest points are kept.
     pub keep_last: u32,
     /// Maps the length of a period, in seconds, to the number of such periods whose first point is kept.
-    pub keep: SortedMap<u64, u32>,
+    pub keep: BTreeMap<u64, u32>,
     /// Further schedules, each for some of the job's images. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub schedules: Vec<Schedule>,

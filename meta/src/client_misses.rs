@@ -1,8 +1,8 @@
 //! Sums up which nodes and leaders clients miss, within fixed bounds. The director and the services act on the result.
 
-use collections::{SortedMap, SortedSet};
 use placement::stalls::{ClientMiss, MISSES_MAX, Miss, MissTarget, Reporter};
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use wire::NodeId;
 
@@ -27,7 +27,7 @@ impl Complainant {
 
 /// Keeps one miss for each address and target. Each complainant gets one place before any gets a second.
 pub fn summarize<'a>(reports: impl Iterator<Item = (&'a Reporter, &'a Miss)>) -> Vec<ClientMiss> {
-    let mut seen: SortedMap<Complainant, SortedSet<_>> = SortedMap::new();
+    let mut seen: BTreeMap<Complainant, BTreeSet<_>> = BTreeMap::new();
     let mut ranked = Vec::new();
     for (reporter, miss) in reports {
         let own = seen.entry(Complainant::of(reporter)).or_default();
@@ -44,8 +44,8 @@ pub fn summarize<'a>(reports: impl Iterator<Item = (&'a Reporter, &'a Miss)>) ->
 }
 
 /// The nodes that should not be primaries, each with the number of its complainants.
-pub(crate) fn missed_nodes<'a>(misses: impl Iterator<Item = &'a ClientMiss>) -> SortedMap<NodeId, u32> {
-    let mut by_node: SortedMap<NodeId, SortedSet<Complainant>> = SortedMap::new();
+pub(crate) fn missed_nodes<'a>(misses: impl Iterator<Item = &'a ClientMiss>) -> BTreeMap<NodeId, u32> {
+    let mut by_node: BTreeMap<NodeId, BTreeSet<Complainant>> = BTreeMap::new();
     for ClientMiss { reporter, miss } in misses {
         if let MissTarget::Node { node } = miss.target {
             by_node.entry(node).or_default().insert(Complainant::of(reporter));
@@ -88,7 +88,7 @@ mod tests {
         let all = Vec::from_iter((0..5_000).map(|at| miss(keys[at % 2], (at / 100) as u8, at as u64 % 100)));
         let summary = summarize(all.iter().map(|it| (&it.reporter, &it.miss)));
 
-        assert_eq!(SortedSet::from_iter(summary.iter().map(|it| Complainant::of(&it.reporter))).len(), 51);
+        assert_eq!(BTreeSet::from_iter(summary.iter().map(|it| Complainant::of(&it.reporter))).len(), 51);
         assert_eq!(summary.len(), TRUSTED_MAX + MISSES_MAX);
         assert!(serde_json::to_string(&summary).unwrap().len() < 64_000);
     }

@@ -3,8 +3,8 @@
 //! Restricted keys have places of their own, so they displace no other report. Within either kind, each key or host gets one place
 //! before any gets a second.
 
-use collections::SortedMap;
 use placement::stalls::{Blocker, ClientStall, NodeStalls, Reporter, StalledRequests};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 /// The places of clients with an administrator's rights.
@@ -49,7 +49,7 @@ pub fn sanitize_name(name: &str) -> String {
 pub fn summarize<'a>(reports: impl Iterator<Item = (&'a Reporter, &'a StalledRequests)>) -> NodeStalls {
     let mut summary = NodeStalls::default();
 
-    let mut parties: SortedMap<Party, SortedMap<(Blocker, &Reporter), StalledRequests>> = SortedMap::new();
+    let mut parties: BTreeMap<Party, BTreeMap<(Blocker, &Reporter), StalledRequests>> = BTreeMap::new();
     for (reporter, requests) in reports {
         let own = parties.entry(Party::of(reporter)).or_default();
         let merged = own.entry((requests.blocker, reporter));
@@ -117,7 +117,8 @@ mod tests {
             (0..10_000).map(|disk| stall(None, disk / 200, disk, unreachable(disk % 12))).collect();
         let summary = summary(&disks);
 
-        let hosts: collections::SortedSet<_> = summary.stalls.iter().map(|it| &it.reporter.host).collect();
+        let hosts: std::collections::BTreeSet<_> =
+            summary.stalls.iter().map(|it| &it.reporter.host).collect();
         assert_eq!(hosts.len(), TRUSTED_MAX);
         let listed: u64 = summary.stalls.iter().map(|it| u64::from(it.requests.count)).sum();
         assert_eq!(listed + summary.omitted_requests, 10_000);

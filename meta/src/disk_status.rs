@@ -5,11 +5,11 @@ use crate::txn::forecast::NodeReports;
 use crate::txn::layout::factor;
 use crate::txn::{format_bytes, quoted};
 use crate::view::View;
-use collections::SortedMap;
 use placement::layout::Layout;
 use placement::{Disk, DiskFailure, Live, Node, NodeStats, NvmeHealth, SliceCondition, SliceStat};
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::path::Path;
 use wire::{DiskUuid, NodeId};
 
@@ -282,8 +282,8 @@ pub fn of_view(view: &View, reports: &NodeReports) -> Vec<DiskStatus> {
 /// The same for some nodes, without `DiskStatus::draining`.
 pub fn disks<'a>(
     nodes: impl IntoIterator<Item = &'a Node>,
-    live: &SortedMap<NodeId, Live>,
-    reports: &SortedMap<NodeId, NodeStats>,
+    live: &BTreeMap<NodeId, Live>,
+    reports: &BTreeMap<NodeId, NodeStats>,
     layout: &Layout,
 ) -> Vec<DiskStatus> {
     let mut disks = Vec::new();
@@ -361,7 +361,7 @@ pub struct ClassFullness<'a> {
 
 /// The fullness of each class. Disks that are down, failed, drained or without space beneath them do not count.
 pub fn fullness_by_class(disks: &[DiskStatus]) -> Vec<ClassFullness<'_>> {
-    let mut disks_by_class: SortedMap<&Option<String>, Vec<&DiskStatus>> = SortedMap::new();
+    let mut disks_by_class: BTreeMap<&Option<String>, Vec<&DiskStatus>> = BTreeMap::new();
     for disk in disks {
         if disk.up && disk.reason.is_none() && !disk.lacks_space() && disk.weight > 0.0 {
             disks_by_class.entry(&disk.class).or_default().push(disk);
@@ -395,15 +395,15 @@ mod tests {
 
     struct TestCluster {
         nodes: Vec<Node>,
-        live: SortedMap<NodeId, Live>,
-        stats: SortedMap<NodeId, NodeStats>,
+        live: BTreeMap<NodeId, Live>,
+        stats: BTreeMap<NodeId, NodeStats>,
     }
 
     /// One node for each service time, each with one disk of two slices.
     fn cluster(service_us: &[u64]) -> TestCluster {
         let mut nodes = Vec::new();
-        let mut live = SortedMap::new();
-        let mut stats = SortedMap::new();
+        let mut live = BTreeMap::new();
+        let mut stats = BTreeMap::new();
 
         for (id, service_us) in (1..).zip(service_us) {
             let slice = |n: u64| Slice { id: SliceId(id * 10 + n), core: 0, size_bytes: 100 };

@@ -4,9 +4,9 @@
 //! So its nodes are not marked out.
 
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use placement::layout::Level;
 use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::NodeId;
 
 /// A domain none of whose nodes is up.
@@ -25,7 +25,7 @@ pub fn down_domains(view: &View) -> Vec<DownDomain> {
 
 /// Like `down_domains`, for another meaning of being up.
 pub fn domains_without(view: &View, is_up: impl Fn(NodeId) -> bool) -> Vec<DownDomain> {
-    let mut domains: SortedMap<(Level, &String), Vec<NodeId>> = SortedMap::new();
+    let mut domains: BTreeMap<(Level, &String), Vec<NodeId>> = BTreeMap::new();
     for node in view.nodes().keys() {
         if view.out().contains(node) && !is_up(*node) {
             continue;
@@ -38,7 +38,7 @@ pub fn domains_without(view: &View, is_up: impl Fn(NodeId) -> bool) -> Vec<DownD
     // The largest domains come first, so that those inside them can be left out.
     let mut found: Vec<DownDomain> = Vec::new();
     for ((level, label), nodes) in domains.into_iter().rev() {
-        let hosts: SortedSet<_> =
+        let hosts: BTreeSet<_> =
             nodes.iter().filter_map(|node| Some(&view.nodes().get(node)?.host)).collect();
         let is_inside = |larger: &DownDomain| nodes.iter().all(|node| larger.nodes.contains(node));
         let is_down = !nodes.iter().any(|node| is_up(*node));

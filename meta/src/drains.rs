@@ -3,11 +3,11 @@
 use crate::txn::counted;
 use crate::txn::disks::slices_of;
 use crate::view::View;
-use collections::SortedSet;
 use placement::DrainScope;
 use placement::layout::Weight;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fmt;
 use wire::{DiskUuid, NodeId, PgId};
 
@@ -60,8 +60,8 @@ pub fn copies_on_disk(view: &View, disk: DiskUuid) -> usize {
 /// The nodes and disks that still have some of what they are drained of, for a caller that does not read the PGs itself.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Draining {
-    pub nodes: SortedSet<NodeId>,
-    pub disks: SortedSet<DiskUuid>,
+    pub nodes: BTreeSet<NodeId>,
+    pub disks: BTreeSet<DiskUuid>,
 }
 
 impl Draining {

@@ -4,17 +4,17 @@ use crate::names::name_of;
 use crate::txn::disks::is_retired;
 use crate::txn::{listed, put};
 use crate::view::View;
-use collections::SortedMap;
 use placement::Node;
 use placement::skips::{FINDINGS_MAX, Forgotten, SKIPS};
 use reactor::invariant::OrBug;
+use std::collections::BTreeMap;
 use wire::NodeId;
 use wire::control::Write;
 
 /// One sentence for each kind of finding. Images that have been removed since need none.
 pub fn warnings(view: &View) -> Vec<String> {
     let findings = &view.skips().findings;
-    let mut names: SortedMap<Forgotten, Vec<String>> = SortedMap::new();
+    let mut names: BTreeMap<Forgotten, Vec<String>> = BTreeMap::new();
     for (image, forgotten) in findings {
         if view.is_gone(*image) == (*forgotten == Forgotten::Creation) {
             names.entry(*forgotten).or_default().push(name_of(view, *image));

@@ -1,11 +1,11 @@
 //! Pages of the list of images, searched and sorted. A node finds the numbers of a page in its view, and the caller reads only those.
 
 use crate::view::View;
-use collections::SortedMap;
 use placement::files::Kind;
 use placement::{Image, ImageState};
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use wire::query::Query;
 use wire::{ImageId, PoolId};
 
@@ -62,7 +62,7 @@ pub struct FoundImages {
 }
 
 /// `selector` is `KEY` or `KEY=VALUE`.
-pub fn has_label(labels: &SortedMap<String, String>, selector: &str) -> bool {
+pub fn has_label(labels: &BTreeMap<String, String>, selector: &str) -> bool {
     match selector.split_once('=') {
         Some((key, wanted)) => labels.get(key).is_some_and(|value| value == wanted),
         None => labels.contains_key(selector),

@@ -1,8 +1,8 @@
 //! Which file systems are mounted by FUSE. A mount is a client of one node, which publishes it under its lease.
 
-use collections::SortedMap;
 use placement::{Access, Program};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use wire::{ImageId, NodeId};
 
 /// Prefix of [`NodeMounts`] keys. Nodes write theirs once the cluster has a file system.
@@ -32,7 +32,7 @@ pub struct Mounts {
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NodeMounts {
-    pub file_systems: SortedMap<ImageId, Mounts>,
+    pub file_systems: BTreeMap<ImageId, Mounts>,
 }
 
 impl NodeMounts {

@@ -3,10 +3,10 @@
 //! A note travels as the name of a key that is deleted: the node records it as it does any transaction, and nothing else stays.
 
 use crate::key::NOTES;
-use collections::SortedMap;
 use placement::layers::key_of;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use wire::ImageId;
 
 /// Longest key of the metadata.
@@ -33,7 +33,7 @@ pub(crate) fn truncate(whole: &str, bytes_max: usize) -> String {
 }
 
 /// Adds a detail, unless it is `None`. One that has no JSON form is left out too: the action is worth recording without it.
-pub(crate) fn insert_detail(details: &mut SortedMap<String, Value>, name: &str, value: impl Serialize) {
+pub(crate) fn insert_detail(details: &mut BTreeMap<String, Value>, name: &str, value: impl Serialize) {
     if let Ok(value) = serde_json::to_value(value)
         && !value.is_null()
     {
@@ -60,11 +60,11 @@ pub enum NoteAction {
 
 /// An action and its details. It is serialised as an array of the two.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Note(pub(crate) NoteAction, pub(crate) SortedMap<String, Value>);
+pub struct Note(pub(crate) NoteAction, pub(crate) BTreeMap<String, Value>);
 
 impl Note {
     pub fn new(act: NoteAction) -> Self {
-        Self(act, SortedMap::new())
+        Self(act, BTreeMap::new())
     }
 
     /// Adds a detail, unless it is `None`. Every monitor reads it.

@@ -6,8 +6,8 @@ use crate::txn::spread::Domain;
 use crate::txn::votes::{self, Roster};
 use crate::txn::{counted, format_seconds, some_of};
 use crate::view::{PgEntry, View};
-use collections::SortedSet;
 use placement::Node;
+use std::collections::BTreeSet;
 use wire::{NodeId, PgId, SliceId};
 
 /// Says whether and when the data of a node that is down is re-replicated.
@@ -91,7 +91,7 @@ pub fn vote_outlook(view: &View, roster: &Roster, node: NodeId) -> String {
     if roster.is_changing() {
         return "the voters are being changed".to_owned();
     }
-    let Some((added, removed)) = votes::next_change(view, roster, &SortedSet::from([node])) else {
+    let Some((added, removed)) = votes::next_change(view, roster, &BTreeSet::from([node])) else {
         return "no node can take its vote: add one (it needs no disk), or see `drystone meta voters rm`"
             .to_owned();
     };

@@ -1,8 +1,8 @@
 //! Finds the keys and the removed tenants that own an image, without trying every key.
 
-use collections::{SortedMap, SortedSet};
 use placement::quotas::Ownership;
 use placement::tenants::{SUSPENDED, TENANTS, TenantSet, tenant_in};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::access::Rights;
 
 /// Stands for all pools. No pool has this name.
@@ -15,13 +15,13 @@ const ANY_POOL: &str = "";
 #[derive(Debug, Default)]
 pub struct OwnerIndex {
     /// The keys of users and clients.
-    keys: SortedMap<String, Rights>,
+    keys: BTreeMap<String, Rights>,
     marks: TenantSet,
     suspensions: TenantSet,
     /// What each of those keys owns, and each removed tenant whose name no such key has.
-    owners: SortedMap<String, Ownership>,
+    owners: BTreeMap<String, Ownership>,
     /// By pool and by the text before a pattern's first wildcard. No set is empty.
-    candidates: SortedMap<String, SortedMap<String, SortedSet<String>>>,
+    candidates: BTreeMap<String, BTreeMap<String, BTreeSet<String>>>,
 }
 
 /// The pools and the beginnings of names under which a key is indexed.
@@ -114,7 +114,7 @@ impl OwnerIndex {
     }
 
     /// The owners that have to be tried for an image.
-    pub(crate) fn candidates(&self, pool: &str, image: &str) -> SortedSet<&String> {
+    pub(crate) fn candidates(&self, pool: &str, image: &str) -> BTreeSet<&String> {
         let beginnings = (0..=image.len()).filter_map(|len| image.get(..len));
         let pools = [ANY_POOL, pool].into_iter().filter_map(|pool| self.candidates.get(pool));
         let by_patterns = pools.flat_map(|of_pool| beginnings.clone().filter_map(|it| of_pool.get(it)));

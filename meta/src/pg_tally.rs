@@ -3,9 +3,9 @@
 use crate::scatter::PgSizes;
 use crate::txn::forecast::NodeReports;
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use placement::{PgRecord, PgStat, PgWord, Pool};
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use wire::{PgId, SliceId};
 
@@ -31,7 +31,7 @@ pub struct PgTally {
     /// Those with more lost blocks than the metadata lists. Listed blocks are problems of their images.
     pub with_unlisted_loss: u32,
     /// Those with a record, by their state, such as `active+clean`.
-    pub by_state: SortedMap<String, u32>,
+    pub by_state: BTreeMap<String, u32>,
     pub objects: u64,
     pub used_bytes: u64,
     /// See `PgSizes`.
@@ -45,10 +45,10 @@ pub struct PgTally {
     pub paused: u64,
     /// The members of stopped placement groups that do not serve.
     #[serde(skip)]
-    pub awaited_slices: SortedSet<SliceId>,
+    pub awaited_slices: BTreeSet<SliceId>,
     /// The members of degraded placement groups that do not serve.
     #[serde(skip)]
-    pub missed_slices: SortedSet<SliceId>,
+    pub missed_slices: BTreeSet<SliceId>,
 }
 
 /// How many complete copies or shards a placement group lacks.

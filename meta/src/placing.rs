@@ -1,10 +1,10 @@
 //! A pool's placement rule, applied to the map.
 
 use crate::view::View;
-use collections::SortedSet;
 use placement::layout::Spread;
 use placement::{Assigner, PgRecord, PlacementError, Pool, Rule, Topology};
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use wire::{PgId, SliceId};
 
@@ -35,12 +35,12 @@ pub fn assigner_of(view: &View, pool: &Pool, mut room: Arc<Topology>) -> Result<
 }
 
 /// The classes of the disks on which the records want a pool; `None` stands for disks without one. Empty while it lacks PGs.
-pub fn classes_under<'a>(view: &View, all: &'a Topology, pool: &Pool) -> SortedSet<Option<&'a str>> {
+pub fn classes_under<'a>(view: &View, all: &'a Topology, pool: &Pool) -> BTreeSet<Option<&'a str>> {
     if view.pgs_of_pool(pool.id).count() < pool.pg_count as usize {
-        return SortedSet::new();
+        return BTreeSet::new();
     }
 
-    let slices: SortedSet<&SliceId> =
+    let slices: BTreeSet<&SliceId> =
         view.pgs_of_pool(pool.id).flat_map(|(_, pg)| &pg.record.target).collect();
     slices.into_iter().filter_map(|slice| Some(all.class(all.spot(*slice)?))).collect()
 }

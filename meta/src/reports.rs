@@ -1,13 +1,13 @@
 //! The nodes' reports on their slices and PGs.
 
 use crate::view::View;
-use collections::SortedMap;
 use placement::{NodeStats, PgRecord, PgStat, SliceStat};
+use std::collections::BTreeMap;
 use wire::{NodeId, OBJECT_BYTES, PgId, SliceId};
 
 /// What the nodes report of themselves.
 #[derive(Clone, Debug, Default)]
-pub struct NodeReports(pub SortedMap<NodeId, NodeStats>);
+pub struct NodeReports(pub BTreeMap<NodeId, NodeStats>);
 
 impl NodeReports {
     /// What is reported of all slices.

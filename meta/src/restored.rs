@@ -3,12 +3,12 @@
 use crate::txn::disks::{LOSSES, count_loss, is_retired};
 use crate::txn::{AdminError, Keys, counted, losses, some_of};
 use crate::view::View;
-use collections::SortedSet;
 use placement::losses::VOLUME_LOSSES;
 use placement::restored::{HELD, RESTORED, Restored};
 use placement::{FailureDomain, Node, Pool, key, layers};
 use reactor::invariant::OrBug;
 use serde::Serialize;
+use std::collections::BTreeSet;
 use thiserror::Error;
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{NodeId, PgId, SliceId};
@@ -95,7 +95,7 @@ pub struct PendingRestore {
     /// What keeps a person from confirming it.
     pub obstacle: Option<ConfirmBlocker>,
     /// The slices that the placement groups wait for.
-    pub unheard: SortedSet<SliceId>,
+    pub unheard: BTreeSet<SliceId>,
     /// The result of [`unheld`] for the slices that are awaited, were given up or are held back.
     pub unheld: Vec<PgId>,
     /// The placement groups that may lose data by doing without the slices that have not been given up yet.
@@ -106,7 +106,7 @@ pub struct PendingRestore {
 fn node_names(view: &View, nodes: impl IntoIterator<Item = NodeId>) -> Option<String> {
     let host = |node: NodeId| view.nodes().get(&node).map_or("?", |node| node.host.as_str());
     let names: Vec<String> =
-        SortedSet::from_iter(nodes).into_iter().map(|node| format!("{node} ({})", host(node))).collect();
+        BTreeSet::from_iter(nodes).into_iter().map(|node| format!("{node} ({})", host(node))).collect();
     if names.is_empty() { None } else { Some(some_of(&names)) }
 }
 
@@ -115,7 +115,7 @@ fn pgs_of(pool: &Pool) -> impl Iterator<Item = PgId> {
 }
 
 /// How many of a pool's failure domains have one of these slices.
-fn missing_domains(view: &View, pool: &Pool, missing: &SortedSet<SliceId>) -> usize {
+fn missing_domains(view: &View, pool: &Pool, missing: &BTreeSet<SliceId>) -> usize {
     let mut missing_hosts = 0;
     let mut missing_disks = 0;
     for node in view.nodes().values() {
@@ -136,7 +136,7 @@ fn missing_domains(view: &View, pool: &Pool, missing: &SortedSet<SliceId>) -> us
 
 /// The placement groups of which the slices that were heard hold nothing or too few shards, while the `missing` ones could hold
 /// what is needed.
-pub fn unheld(view: &View, restored: &Restored, missing: &SortedSet<SliceId>) -> Vec<PgId> {
+pub fn unheld(view: &View, restored: &Restored, missing: &BTreeSet<SliceId>) -> Vec<PgId> {
     let mut unheld = Vec::new();
     for pool in restored_pools(view, restored) {
         let is_at_risk =
@@ -149,13 +149,13 @@ pub fn unheld(view: &View, restored: &Restored, missing: &SortedSet<SliceId>) ->
 }
 
 /// Adds to [`unheld`] the placement groups whose holders may be out of date, since the missing slices sufficed to take writes.
-fn endangered(view: &View, restored: &Restored, missing: &SortedSet<SliceId>) -> Vec<PgId> {
+fn endangered(view: &View, restored: &Restored, missing: &BTreeSet<SliceId>) -> Vec<PgId> {
     if *missing == restored.without {
         return Vec::new();
     }
 
     let holders = |pg: PgId| view.holdings().all().filter(|(_, held)| held.has(pg)).count();
-    let mut all = SortedSet::from_iter(unheld(view, restored, missing));
+    let mut all = BTreeSet::from_iter(unheld(view, restored, missing));
     for pool in restored_pools(view, restored) {
         if missing_domains(view, pool, missing) >= usize::from(pool.min_copies) {
             all.extend(pgs_of(pool).filter(|pg| holders(*pg) < usize::from(pool.copies)));
@@ -166,14 +166,14 @@ fn endangered(view: &View, restored: &Restored, missing: &SortedSet<SliceId>) ->
 
 fn lacks_holders(view: &View, pg: PgId) -> bool {
     let holders = view.holdings().all().filter(|(_, held)| held.has(pg));
-    let positions: SortedSet<_> = holders.map(|(_, held)| held.position(pg)).collect();
+    let positions: BTreeSet<_> = holders.map(|(_, held)| held.position(pg)).collect();
     positions.len() < view.scheme(pg.pool).needed()
 }
 
 /// The coded pools of which there are shards and no record.
 fn without_record(view: &View) -> Option<String> {
     let pools = view.holdings().all().flat_map(|(_, held)| held.shards.keys());
-    let unknown: SortedSet<_> = pools.filter(|pool| !view.pools().contains_key(pool)).collect();
+    let unknown: BTreeSet<_> = pools.filter(|pool| !view.pools().contains_key(pool)).collect();
     if unknown.is_empty() { None } else { Some(some_of(&Vec::from_iter(unknown))) }
 }
 
@@ -185,7 +185,7 @@ fn is_about_to_report(view: &View, node: &Node) -> bool {
 }
 
 /// Whether the placement groups are still being put together.
-fn is_forming(view: &View, restored: &Restored, missing: &SortedSet<SliceId>) -> bool {
+fn is_forming(view: &View, restored: &Restored, missing: &BTreeSet<SliceId>) -> bool {
     if restored.begin_above.is_none() || view.nodes().values().any(|node| is_about_to_report(view, node)) {
         return true;
     }
@@ -202,7 +202,7 @@ impl PendingRestore {
         let restored = view.holdings().unconfirmed()?;
 
         let mut awaited_nodes = Vec::new();
-        let mut awaited_slices = SortedSet::new();
+        let mut awaited_slices = BTreeSet::new();
         if restored.begin_above.is_none() {
             for (node, slice) in unheard(view, restored) {
                 awaited_nodes.push(node);
@@ -211,7 +211,7 @@ impl PendingRestore {
         }
 
         let mut late_nodes = Vec::new();
-        let mut missing: SortedSet<SliceId> = restored.without.union(&awaited_slices).copied().collect();
+        let mut missing: BTreeSet<SliceId> = restored.without.union(&awaited_slices).copied().collect();
         for (slice, held) in view.holdings().all().filter(|(_, held)| held.held_back) {
             late_nodes.push(held.node);
             missing.insert(*slice);

@@ -3,11 +3,11 @@
 //! Each store has a name of its own below the base domain, and may claim further domains. A domain includes all names below it.
 //! Transactions refuse a claim that overlaps another store's, but stored claims may overlap, so [`DomainOwners`] decides in any case.
 
-use collections::{SortedMap, SortedSet};
 use placement::files::FsOptions;
 use placement::tenants::SEPARATOR;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use wire::ImageId;
 
@@ -183,9 +183,9 @@ pub struct LostClaim {
 /// The one owner of each domain. The names below the base domain come first, and then the claims of the oldest store.
 #[derive(Debug, Default)]
 pub struct DomainOwners {
-    owners: SortedMap<String, ImageId>,
+    owners: BTreeMap<String, ImageId>,
     /// For each domain, the stores that own it or a name below it.
-    occupants: SortedMap<String, SortedSet<ImageId>>,
+    occupants: BTreeMap<String, BTreeSet<ImageId>>,
     pub lost: Vec<LostClaim>,
 }
 
@@ -245,7 +245,7 @@ mod tests {
 
         assert_eq!(labels[..3], ["a--b-c", "a-b--c", "store---3"]);
         assert!(labels[2..].iter().all(|label| label.starts_with("store---")), "{labels:?}");
-        assert_eq!(SortedSet::from_iter(&labels).len(), names.len());
+        assert_eq!(BTreeSet::from_iter(&labels).len(), names.len());
     }
 
     #[test]

@@ -11,8 +11,8 @@
 
 use crate::pg::begin_hand_over;
 use crate::view::View;
-use collections::SortedSet;
 use placement::{PgRecord, Scheme};
+use std::collections::BTreeSet;
 use wire::{Epoch, SliceId};
 
 /// Copies that are merged into the one in sync, at most; the most promising are taken. With a pool's copies they are as many
@@ -30,7 +30,7 @@ pub fn salvage(
     view: &View,
     scheme: Scheme,
     old: &PgRecord,
-    put_back: &SortedSet<SliceId>,
+    put_back: &BTreeSet<SliceId>,
     is_accepted: bool,
 ) -> Option<PgRecord> {
     let survivors = Survivors { view, scheme, old, put_back };
@@ -64,7 +64,7 @@ struct Survivors<'a> {
     view: &'a View,
     scheme: Scheme,
     old: &'a PgRecord,
-    put_back: &'a SortedSet<SliceId>,
+    put_back: &'a BTreeSet<SliceId>,
 }
 
 impl Survivors<'_> {
@@ -96,7 +96,7 @@ impl Survivors<'_> {
         candidates.extend(old.in_sync.iter().chain(&old.lapsed).chain(&old.merging).chain(&old.acting));
         candidates.extend(old.target.iter().filter(|slice| self.view.up(**slice).is_some()));
 
-        let mut seen = SortedSet::new();
+        let mut seen = BTreeSet::new();
         candidates.retain(|slice| may_return(self.view, *slice) && seen.insert(*slice));
         candidates
     }

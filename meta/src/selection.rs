@@ -8,13 +8,13 @@
 use crate::backup::REPLICAS;
 use crate::key::SEND_HISTORY;
 use crate::view::View;
-use collections::SortedSet;
 use placement::ImageState;
 use placement::access::{self, KEYS};
 use placement::key::{HOLDS, IMAGE_NAMES, IMAGES, STATS};
 use placement::layers::{FLATTENING, LAYERS, OPTIONS, SNAPSHOTS, key_of};
 use placement::quotas::{Account, Ownership, QUOTAS};
 use placement::tenants::{TENANTS, mark_of};
+use std::collections::BTreeSet;
 use wire::access::Rights;
 use wire::query::Query;
 use wire::{ImageId, PoolId};
@@ -71,7 +71,7 @@ pub struct Sight<'a> {
     /// The images that the caller may know of. A page counts only those.
     pub is_seen: &'a dyn Fn(ImageId) -> bool,
     /// `problems::notable_images`, which builds on this module.
-    pub notable: fn(&View, u64) -> Option<SortedSet<ImageId>>,
+    pub notable: fn(&View, u64) -> Option<BTreeSet<ImageId>>,
 }
 
 impl Sight<'_> {
@@ -113,14 +113,14 @@ impl ImageSet {
         })
     }
 
-    fn images(self, view: &View, sight: &Sight<'_>) -> Option<SortedSet<ImageId>> {
+    fn images(self, view: &View, sight: &Sight<'_>) -> Option<BTreeSet<ImageId>> {
         let records = view.image_records();
         let irregular = view.irregular_images().iter().copied();
         let is_trashed =
             |image: &ImageId| records.get(image).is_some_and(|it| it.state() == ImageState::Trashed);
 
         Some(match self {
-            Self::One(image) => SortedSet::from([image]),
+            Self::One(image) => BTreeSet::from([image]),
             Self::Family(image) => view.layers().descendants(image).into_iter().chain([image]).collect(),
             Self::Volumes => view.volume_images().clone(),
             Self::Pool(pool) => {
@@ -199,7 +199,7 @@ pub fn split_query(query: &str) -> (&str, &str) {
 /// A parsed selection.
 enum Selection<'a> {
     Images(ImageSet, Vec<&'static str>),
-    Numbers(SortedSet<ImageId>, Vec<&'static str>),
+    Numbers(BTreeSet<ImageId>, Vec<&'static str>),
     Owners(&'a str),
     Tenant(&'a str),
     Stem(&'a str),
@@ -230,7 +230,7 @@ impl<'a> Selection<'a> {
         let (set, wanted) = text.split_at(text.find('/')?);
         let tables = IMAGE_TABLES.into_iter().filter(|table| wanted == ALL_TABLES || *table == wanted);
         if let Some(numbers) = set.strip_prefix(NUMBERS) {
-            let images: Option<SortedSet<_>> = numbers.split(',').map(|number| number.parse().ok()).collect();
+            let images: Option<BTreeSet<_>> = numbers.split(',').map(|number| number.parse().ok()).collect();
             return Some(Self::Numbers(images.filter(|it| it.len() <= NUMBERS_MAX)?, tables.collect()));
         }
         Some(Self::Images(ImageSet::parse(set)?, tables.collect()))
@@ -279,7 +279,7 @@ pub fn resolve(prefix: &str, view: &View, sight: &Sight<'_>) -> Option<Vec<Strin
     }
 }
 
-fn prefixes_of(view: &View, images: &SortedSet<ImageId>, tables: &[&str]) -> Vec<String> {
+fn prefixes_of(view: &View, images: &BTreeSet<ImageId>, tables: &[&str]) -> Vec<String> {
     let mut prefixes = Vec::new();
     for &table in tables {
         let mut wanted = images.clone();

@@ -1,8 +1,8 @@
 //! The record at `/services/SESSION`: the fields of `placement::files`, and `details`.
 
-use collections::SortedMap;
 use placement::files::{FsOptions, Kind, S3Service, Service, ServiceRecord};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use wire::ImageId;
 
@@ -50,13 +50,13 @@ pub struct ServiceDetails {
     /// Its parts that do not run, or would not start again.
     pub part_failures: Vec<PartFailure>,
     /// Why nothing expires in these stores, which it leads.
-    pub clock_waits: SortedMap<ImageId, String>,
+    pub clock_waits: BTreeMap<ImageId, String>,
     /// For each store, a bucket whose policy tests the client's address, if the service was not told whether it has proxies.
-    #[serde(skip_serializing_if = "SortedMap::is_empty")]
-    pub source_ip_buckets: SortedMap<ImageId, String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub source_ip_buckets: BTreeMap<ImageId, String>,
     /// For each store, a bucket whose policy repeats a key of its JSON.
-    #[serde(skip_serializing_if = "SortedMap::is_empty")]
-    pub repeated_key_buckets: SortedMap<ImageId, String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub repeated_key_buckets: BTreeMap<ImageId, String>,
     /// The node on its host is excluded, or its own links to most nodes are faulty.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_excluded: bool,

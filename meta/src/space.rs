@@ -6,10 +6,10 @@
 use crate::scatter::{Caution, PgSizes};
 use crate::txn::forecast::NodeReports;
 use crate::view::View;
-use collections::SortedMap;
 use placement::{Pool, SliceStat};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use wire::shard::Position;
 use wire::{OBJECT_BLOCKS, PoolId, SliceId};
 
@@ -40,11 +40,11 @@ impl PoolSpace {
     }
 
     /// The space of every pool, by the reports of the nodes that are up.
-    pub fn of_all(view: &View, reports: &NodeReports) -> SortedMap<PoolId, Self> {
+    pub fn of_all(view: &View, reports: &NodeReports) -> BTreeMap<PoolId, Self> {
         let provisioned = view.provisioned();
         let object_bytes = reports.object_bytes();
 
-        let mut spaces = SortedMap::new();
+        let mut spaces = BTreeMap::new();
         for pool in view.pools().values() {
             let stats = view.pgs_of_pool(pool.id).filter_map(|(pg, _)| reports.latest(*pg));
             let used_bytes = stats.map(|stat| stat.bytes.unwrap_or(stat.objects * object_bytes)).sum();

@@ -2,8 +2,8 @@
 
 use crate::txn::spread::Domain;
 use crate::view::View;
-use collections::SortedMap;
 use placement::{PgRecord, Pool, Topology};
+use std::collections::BTreeMap;
 
 /// How many domains of one kind may fail, whichever they are.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,7 +31,7 @@ impl Survival {
         let scheme = pool.scheme();
         let complete = record.in_sync.iter().copied().filter(|slice| view.serves(*slice));
 
-        let mut by_domain: SortedMap<_, Vec<_>> = SortedMap::new();
+        let mut by_domain: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for spot in complete.clone().filter_map(|slice| topology.spot(slice)) {
             by_domain.entry(domain.id_of(topology, spot)).or_default().push(spot.slice);
         }

@@ -2,12 +2,12 @@
 
 use crate::txn::some_of;
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use placement::Release;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Describes an upgrade that is half done. A node that is down counts with the version that it last registered.
 pub fn mixed(view: &View) -> Option<String> {
-    let mut programs_by_version: SortedMap<&str, SortedSet<String>> = SortedMap::new();
+    let mut programs_by_version: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
     for node in view.nodes().values() {
         programs_by_version.entry(&node.version).or_default().insert(node.host.clone());
     }

@@ -24,7 +24,6 @@ pub use layer_map::{LayerChange, LayerMap};
 pub use splits::Splits;
 pub use troubles::{OmittedRecords, Troubles};
 
-use collections::{SortedMap, SortedSet};
 use gone::RetiredSlices;
 use placement::layout::Layout;
 use placement::skips::Skips;
@@ -33,6 +32,7 @@ use placement::{
     Settings, key,
 };
 use serde::de::DeserializeOwned;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Compare, KeyValue};
 use wire::{DiskUuid, Epoch, HoldNumber, ImageId, NodeId, PgId, PoolId, Revision, SessionId, SliceId};
 
@@ -125,28 +125,28 @@ struct HoldEntry {
 #[derive(Debug, Default)]
 pub struct View {
     cluster: Option<Cluster>,
-    nodes: SortedMap<NodeId, Node>,
-    node_revisions: SortedMap<NodeId, Revision>,
-    live: SortedMap<NodeId, Live>,
-    disks: SortedMap<DiskUuid, (DiskRecord, Revision)>,
-    pools: SortedMap<PoolId, Pool>,
-    pool_quotas: SortedMap<PoolId, u64>,
-    images: SortedMap<ImageId, ImageEntry>,
-    image_records: SortedMap<ImageId, Image>,
+    nodes: BTreeMap<NodeId, Node>,
+    node_revisions: BTreeMap<NodeId, Revision>,
+    live: BTreeMap<NodeId, Live>,
+    disks: BTreeMap<DiskUuid, (DiskRecord, Revision)>,
+    pools: BTreeMap<PoolId, Pool>,
+    pool_quotas: BTreeMap<PoolId, u64>,
+    images: BTreeMap<ImageId, ImageEntry>,
+    image_records: BTreeMap<ImageId, Image>,
     index: image_index::ImageIndex,
     /// See `set_image_totals`.
     reported_totals: Option<ImageTotals>,
     troubles: Troubles,
-    image_names: SortedMap<String, ImageId>,
-    named_images: SortedSet<ImageId>,
+    image_names: BTreeMap<String, ImageId>,
+    named_images: BTreeSet<ImageId>,
     changed_image: Option<ImageId>,
-    images_in: SortedMap<PoolId, usize>,
-    names_pools: SortedMap<ImageId, PoolId>,
-    holds: SortedMap<ImageId, HoldEntry>,
-    pgs: SortedMap<PgId, PgEntry>,
-    scrubs: SortedMap<PgId, (ScrubRecord, Revision)>,
-    drains: SortedMap<NodeId, Drain>,
-    out: SortedSet<NodeId>,
+    images_in: BTreeMap<PoolId, usize>,
+    names_pools: BTreeMap<ImageId, PoolId>,
+    holds: BTreeMap<ImageId, HoldEntry>,
+    pgs: BTreeMap<PgId, PgEntry>,
+    scrubs: BTreeMap<PgId, (ScrubRecord, Revision)>,
+    drains: BTreeMap<NodeId, Drain>,
+    out: BTreeSet<NodeId>,
     gone: RetiredSlices,
     voters_wanted: Option<usize>,
     guard: Revision,
@@ -168,8 +168,8 @@ pub struct View {
     pub layout: Layout,
     /// Pools that get more PGs.
     pub splits: Splits,
-    homes: SortedMap<SliceId, SliceLocation>,
-    pgs_of_slice: SortedMap<SliceId, SortedSet<PgId>>,
+    homes: BTreeMap<SliceId, SliceLocation>,
+    pgs_of_slice: BTreeMap<SliceId, BTreeSet<PgId>>,
     dropped: Vec<SliceId>,
     former_record: Option<PgRecord>,
 }
@@ -188,11 +188,11 @@ fn parse_with_revision<T: DeserializeOwned>(item: Option<&KeyValue>) -> Option<(
 }
 
 /// Has `members` contain `member` exactly while its key exists.
-fn track_presence<T: Ord>(members: &mut SortedSet<T>, member: T, item: Option<&KeyValue>) {
+fn track_presence<T: Ord>(members: &mut BTreeSet<T>, member: T, item: Option<&KeyValue>) {
     set_member(members, member, item.is_some());
 }
 
-fn set_member<T: Ord>(members: &mut SortedSet<T>, member: T, is_member: bool) {
+fn set_member<T: Ord>(members: &mut BTreeSet<T>, member: T, is_member: bool) {
     if is_member {
         members.insert(member);
     } else {
@@ -206,7 +206,7 @@ pub(crate) fn id_after<T: std::str::FromStr>(name: &str, prefix: &str) -> Option
 }
 
 /// Inserts an entry, or removes it if the value is `None`.
-pub(crate) fn set<K: Ord, V>(map: &mut SortedMap<K, V>, key: K, value: Option<V>) {
+pub(crate) fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
     match value {
         Some(value) => map.insert(key, value),
         None => map.remove(&key),
@@ -245,7 +245,7 @@ impl View {
     }
 
     /// The nodes that are marked out.
-    pub fn out(&self) -> &SortedSet<NodeId> {
+    pub fn out(&self) -> &BTreeSet<NodeId> {
         &self.out
     }
 
@@ -265,12 +265,12 @@ impl View {
     }
 
     /// All nodes that ever registered and were not removed.
-    pub fn nodes(&self) -> &SortedMap<NodeId, Node> {
+    pub fn nodes(&self) -> &BTreeMap<NodeId, Node> {
         &self.nodes
     }
 
     /// The nodes that are up.
-    pub fn live(&self) -> &SortedMap<NodeId, Live> {
+    pub fn live(&self) -> &BTreeMap<NodeId, Live> {
         &self.live
     }
 
@@ -294,7 +294,7 @@ impl View {
         self.disks.iter().filter(move |(_, (record, _))| record.node == node).map(|(disk, _)| *disk)
     }
 
-    pub fn pools(&self) -> &SortedMap<PoolId, Pool> {
+    pub fn pools(&self) -> &BTreeMap<PoolId, Pool> {
         &self.pools
     }
 
@@ -323,7 +323,7 @@ impl View {
     }
 
     /// The records of all images.
-    pub fn image_records(&self) -> &SortedMap<ImageId, Image> {
+    pub fn image_records(&self) -> &BTreeMap<ImageId, Image> {
         &self.image_records
     }
 
@@ -360,12 +360,12 @@ impl View {
     }
 
     /// The names pool of each such image that has one.
-    pub fn names_pools(&self) -> &SortedMap<ImageId, PoolId> {
+    pub fn names_pools(&self) -> &BTreeMap<ImageId, PoolId> {
         &self.names_pools
     }
 
     /// The sum of the sizes of each pool's disks, and of the quotas of its file systems.
-    pub fn provisioned(&self) -> SortedMap<PoolId, u64> {
+    pub fn provisioned(&self) -> BTreeMap<PoolId, u64> {
         self.image_totals().provisioned
     }
 
@@ -394,7 +394,7 @@ impl View {
         &self.holdings
     }
 
-    pub fn pgs(&self) -> &SortedMap<PgId, PgEntry> {
+    pub fn pgs(&self) -> &BTreeMap<PgId, PgEntry> {
         &self.pgs
     }
 
@@ -404,7 +404,7 @@ impl View {
     }
 
     /// The nodes that are being drained.
-    pub fn drains(&self) -> &SortedMap<NodeId, Drain> {
+    pub fn drains(&self) -> &BTreeMap<NodeId, Drain> {
         &self.drains
     }
 
@@ -449,7 +449,7 @@ impl View {
     }
 
     /// PGs in whose record a slice of this node is named.
-    pub fn pgs_of_node(&self, node: NodeId) -> SortedSet<PgId> {
+    pub fn pgs_of_node(&self, node: NodeId) -> BTreeSet<PgId> {
         let slices = self.nodes.get(&node).into_iter().flat_map(Node::slices);
         slices.flat_map(|slice| self.pgs_of_slice(slice)).collect()
     }

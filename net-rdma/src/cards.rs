@@ -8,9 +8,9 @@ use crate::gid::{GidEntry, GidRank};
 use crate::shared::DeviceQueues;
 use crate::sizing::{ACTIVE_DEVICES_MAX, BUFFER_BYTES_MIN, DEVICES_MAX};
 use crate::{Device, Devices, RdmaError};
-use collections::SortedMap;
 use reactor::{Arena, Mono};
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::ops::Range;
@@ -24,7 +24,7 @@ pub(crate) struct Card {
     /// Its queues could not be made, and never will be.
     has_failed: bool,
     /// The slots of connected entries, by the numbers of their queue pairs.
-    pub(crate) slots: SortedMap<u32, u16>,
+    pub(crate) slots: BTreeMap<u32, u16>,
     /// The ring watches its completion channel.
     pub(crate) watches_channel: bool,
     /// The ring watches its asynchronous events.
@@ -37,7 +37,7 @@ impl Card {
             device: Rc::new(device),
             shared: None,
             has_failed: false,
-            slots: SortedMap::new(),
+            slots: BTreeMap::new(),
             watches_channel: false,
             watches_events: false,
         }

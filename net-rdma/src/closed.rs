@@ -7,9 +7,9 @@
 use crate::gid::{Gid, SourceAddresses};
 use crate::settings::DeviceSelector;
 use crate::{Device, DeviceOptions};
-use collections::SortedMap;
 use reactor::Mono;
 use reactor::backend::whole_files::read_system_text;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 
 /// For how many milliseconds an address that no device had is not searched again. Thousands of connections may ask for it at once.
@@ -23,12 +23,12 @@ pub(crate) struct ClosedDevices {
     selectors: Vec<DeviceSelector>,
     options: DeviceOptions,
     /// The host's own addresses that were searched in vain lately, each with the end of its pause.
-    missed: SortedMap<IpAddr, Mono>,
+    missed: BTreeMap<IpAddr, Mono>,
 }
 
 impl ClosedDevices {
     pub(crate) fn new(selectors: Vec<DeviceSelector>, options: DeviceOptions) -> Self {
-        Self { selectors, options, missed: SortedMap::new() }
+        Self { selectors, options, missed: BTreeMap::new() }
     }
 
     /// Opens the device that has the local address of this connection, if it is one of these.

@@ -1,7 +1,7 @@
 //! Addresses to which RDMA failed to connect, and hosts to which it is lossy, late or flapping: they get TCP for a while.
 
-use collections::SortedMap;
 use reactor::{Backoff, Mono, Probation, ProbationRule, Retry};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 /// How long RDMA is not tried after a failure. A client that
@@ -48,8 +48,8 @@ struct Pause {
 /// What a core has learnt about its peers.
 #[derive(Default)]
 pub(crate) struct Peers {
-    addresses: SortedMap<SocketAddr, Pause>,
-    hosts: SortedMap<IpAddr, HostStalls>,
+    addresses: BTreeMap<SocketAddr, Pause>,
+    hosts: BTreeMap<IpAddr, HostStalls>,
 }
 
 impl Peers {

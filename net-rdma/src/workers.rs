@@ -9,10 +9,9 @@ use crate::offer::Offer;
 use crate::path::Path;
 use crate::queue_pair::QueuePair;
 use crate::work_id::WorkOwner;
-use collections::SortedMap;
 use reactor::Mono;
 use reactor::invariant::OrBug;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
@@ -174,8 +173,8 @@ pub(crate) struct Workers {
     threads: Option<Threads>,
     last_job: u64,
     /// The paths whose queue pairs a thread has, by job.
-    paths: SortedMap<u64, Box<Path>>,
-    steps: SortedMap<u64, SetupStep>,
+    paths: BTreeMap<u64, Box<Path>>,
+    steps: BTreeMap<u64, SetupStep>,
     /// Paths to be destroyed, and when: the oldest first.
     flushed: VecDeque<(Mono, Box<Path>)>,
 }

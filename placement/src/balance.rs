@@ -8,9 +8,9 @@ use crate::records::layout::Weight;
 use crate::records::map::mix;
 use crate::rule::Rule;
 use crate::topology::{Spot, Topology};
-use collections::{SortedMap, SortedSet};
 use std::cell::Cell;
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use wire::SliceId;
 
@@ -34,8 +34,8 @@ struct Tally {
     shares: Vec<Share>,
     loads: Vec<u32>,
     /// By how many PGs, the worst last. Those that are stuck are left out.
-    beyond: SortedSet<(u32, Reverse<usize>)>,
-    stuck: SortedSet<usize>,
+    beyond: BTreeSet<(u32, Reverse<usize>)>,
+    stuck: BTreeSet<usize>,
 }
 
 impl Tally {
@@ -154,16 +154,16 @@ pub(crate) struct State {
     slices: Tally,
     disks: Tally,
     slices_of_disk: Vec<Vec<usize>>,
-    domain_loads: SortedMap<u32, usize>,
-    group_loads: SortedMap<u32, usize>,
+    domain_loads: BTreeMap<u32, usize>,
+    group_loads: BTreeMap<u32, usize>,
     /// Slices that can spare a PG, the fullest first.
-    givers: SortedSet<Rank>,
+    givers: BTreeSet<Rank>,
     /// Slices that have room for one, the emptiest first.
-    takers: SortedSet<Rank>,
+    takers: BTreeSet<Rank>,
     /// The PGs of each slice.
-    held: Vec<SortedSet<u32>>,
+    held: Vec<BTreeSet<u32>>,
     /// Those that it was given in this run.
-    fresh: Vec<SortedSet<u32>>,
+    fresh: Vec<BTreeSet<u32>>,
     /// Disks are balanced, too. A cluster without a layout keeps the placements that it has.
     by_disk: bool,
     /// Data moves anyway, or a person has set weights. Otherwise none moves for the disks' balance alone.
@@ -177,7 +177,7 @@ pub(crate) struct State {
 impl State {
     pub fn new(topology: Arc<Topology>, rule: Rule) -> Self {
         let (spots, loose) = (topology.spots(), shares(&topology, &rule));
-        let mut numbers = SortedMap::new();
+        let mut numbers = BTreeMap::new();
         let mut slices_of_disk: Vec<Vec<usize>> = Vec::new();
         let mut sites = Vec::new();
         let rails = rule.rails();
@@ -205,12 +205,12 @@ impl State {
             disks: Tally::new(vec![Share::default(); slices_of_disk.len()]),
             loose,
             slices_of_disk,
-            domain_loads: SortedMap::new(),
-            group_loads: SortedMap::new(),
-            givers: SortedSet::new(),
-            takers: SortedSet::new(),
-            held: vec![SortedSet::new(); spots.len()],
-            fresh: vec![SortedSet::new(); spots.len()],
+            domain_loads: BTreeMap::new(),
+            group_loads: BTreeMap::new(),
+            givers: BTreeSet::new(),
+            takers: BTreeSet::new(),
+            held: vec![BTreeSet::new(); spots.len()],
+            fresh: vec![BTreeSet::new(); spots.len()],
             by_disk: topology.knows_disks(),
             is_astir: spots.iter().any(|spot| spot.weight != Weight::FULL),
             disks_changed: false,
@@ -281,7 +281,7 @@ impl State {
     fn fitting(&self, from: usize, to: usize) -> impl Iterator<Item = u32> + '_ {
         self.look(1);
         let (here, there, pgs) = (self.site(from), self.site(to), self.members.len());
-        let is_full = |loads: &SortedMap<u32, usize>, at, most| loads.get(&at) >= Some(&(most * pgs));
+        let is_full = |loads: &BTreeMap<u32, usize>, at, most| loads.get(&at) >= Some(&(most * pgs));
         let is_closed = here.rails & there.rails == 0
             || here.group != there.group && is_full(&self.group_loads, there.group, self.most)
             || here.domain != there.domain && is_full(&self.domain_loads, there.domain, 1);
@@ -471,7 +471,7 @@ impl State {
             let path = if self.slices.is_over(spot) { self.push_from(spot) } else { self.pull_to(spot) };
             // Two moves of one PG could bring two copies into one domain.
             let is_safe = |path: &Vec<PgTransfer>| {
-                path.iter().map(|step| step.2).collect::<SortedSet<_>>().len() == path.len()
+                path.iter().map(|step| step.2).collect::<BTreeSet<_>>().len() == path.len()
             };
             match path.filter(is_safe) {
                 Some(path) => path.into_iter().for_each(|step| self.relocate(step)),
@@ -549,7 +549,7 @@ impl State {
     fn level(&self, disk: usize) -> Option<PgTransfer> {
         let own = self.slices_of(disk).iter().copied();
         if self.disks.is_over(disk) {
-            let own: SortedSet<Rank> =
+            let own: BTreeSet<Rank> =
                 own.map(|s| self.as_giver(s)).filter(|s| self.givers.contains(s)).collect();
             let fullness = self.disks.fullness(disk, 0);
             let takers = self.takers.iter().take_while(|taker| taker.0 < fullness && !own.is_empty());
@@ -557,7 +557,7 @@ impl State {
                 .flat_map(|to| own.iter().map(|from| (from.2, to.2)))
                 .find_map(|(from, to)| self.cheapest(from, to))
         } else {
-            let own: SortedSet<Rank> =
+            let own: BTreeSet<Rank> =
                 own.map(|s| self.as_taker(s)).filter(|s| self.takers.contains(s)).collect();
             let fullness = self.disks.fullness(disk, 1);
             let givers = self.givers.iter().take_while(|giver| -giver.0 > fullness && !own.is_empty());

@@ -2,7 +2,7 @@
 
 use crate::rule::{PlacementError, Rule};
 use crate::topology::Topology;
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use wire::SliceId;
 
 /// How far a slice may be from its fair share, in percent, before PGs move only for balance. Small
@@ -75,8 +75,8 @@ pub fn pgs_per_slice(all: &Topology, rule: &Rule) -> Result<Vec<(SliceId, u64)>,
 /// `pg_count`; what the capped domains cannot take is shared by the others. The same holds for racks, with their own cap.
 pub(crate) fn shares(topology: &Topology, rule: &Rule) -> Vec<Share> {
     let kind = rule.failure_domain;
-    let mut weights: SortedMap<u32, u128> = SortedMap::new();
-    let mut groups: SortedMap<Option<u32>, SortedMap<u32, u128>> = SortedMap::new();
+    let mut weights: BTreeMap<u32, u128> = BTreeMap::new();
+    let mut groups: BTreeMap<Option<u32>, BTreeMap<u32, u128>> = BTreeMap::new();
     for spot in topology.spots() {
         let (domain, bytes) = (spot.domain(kind), u128::from(spot.weighted_bytes()));
         *weights.entry(domain).or_default() += bytes;
@@ -84,7 +84,7 @@ pub(crate) fn shares(topology: &Topology, rule: &Rule) -> Vec<Share> {
     }
     let cap = u128::from(rule.pg_count) * u128::from(UNIT);
     let group_cap = cap * u128::from(rule.spread.most(kind).unwrap_or(rule.copies));
-    let (mut domain_shares, mut left) = (SortedMap::new(), cap * u128::from(rule.copies));
+    let (mut domain_shares, mut left) = (BTreeMap::new(), cap * u128::from(rule.copies));
     loop {
         let open = groups.values().flatten().map(|(&domain, &bytes)| (domain, bytes)).collect();
         let mut filled = fill(&open, left, cap);
@@ -117,8 +117,8 @@ pub(crate) fn shares(topology: &Topology, rule: &Rule) -> Vec<Share> {
 }
 
 /// Divides `total` in proportion to the weights, nobody getting more than `cap`.
-fn fill(weights: &SortedMap<u32, u128>, total: u128, cap: u128) -> SortedMap<u32, u128> {
-    let mut out = SortedMap::new();
+fn fill(weights: &BTreeMap<u32, u128>, total: u128, cap: u128) -> BTreeMap<u32, u128> {
+    let mut out = BTreeMap::new();
     let mut open: Vec<(u32, u128)> = weights.iter().map(|(&d, &w)| (d, w)).collect();
     let mut left = total;
     loop {
@@ -148,9 +148,9 @@ mod tests {
 
     #[test]
     fn a_domain_never_gets_more_than_the_cap_and_the_rest_is_shared() {
-        let weights = SortedMap::from([(0, 100), (1, 10), (2, 10), (3, 20)]);
+        let weights = BTreeMap::from([(0, 100), (1, 10), (2, 10), (3, 20)]);
         let got = fill(&weights, 300, 100);
-        assert_eq!(got, SortedMap::from([(0, 100), (1, 50), (2, 50), (3, 100)]));
+        assert_eq!(got, BTreeMap::from([(0, 100), (1, 50), (2, 50), (3, 100)]));
     }
 
     #[test]

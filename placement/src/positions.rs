@@ -8,12 +8,12 @@ use crate::records::map::PgRecord;
 use crate::records::map::mix;
 use crate::rule::Rule;
 use crate::topology::{Spot, Topology};
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use wire::shard::{Code, Position, WIDTH_MAX};
 use wire::{Epoch, SliceId};
 
 /// The positions of one PG's slices.
-pub type Positions = SortedMap<SliceId, Position>;
+pub type Positions = BTreeMap<SliceId, Position>;
 
 /// A slice that a record names.
 #[derive(Clone, Copy)]
@@ -198,7 +198,7 @@ impl PgTarget {
         let mut aim = Self { target: wanted.to_vec(), positions: record.positions.clone(), clash: None };
         let Some(code) = code else { return Some(aim) };
         let is_made = record.epoch > Epoch(0);
-        let mut taken: SortedMap<Position, SliceId> = SortedMap::new();
+        let mut taken: BTreeMap<Position, SliceId> = BTreeMap::new();
         let (staying, coming): (Vec<SliceId>, _) =
             wanted.iter().partition(|slice| record.target.contains(slice));
         for slice in staying.into_iter().chain(coming) {

@@ -14,8 +14,8 @@ use crate::positions::PositionAssigner;
 use crate::records::map::mix;
 use crate::rule::Rule;
 use crate::topology::{Spot, Topology};
-use collections::{SortedMap, SortedSet};
 use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use wire::{NodeId, SliceId};
 
@@ -149,11 +149,11 @@ struct State {
     topology: Arc<Topology>,
     first: Vec<Option<usize>>,
     /// The PGs that each slice leads.
-    led: Vec<SortedSet<u32>>,
+    led: Vec<BTreeSet<u32>>,
     /// The PGs that each slice may lead.
     able: Vec<Vec<u32>>,
     shares: Vec<Share>,
-    cores: SortedMap<Core, (Share, u32)>,
+    cores: BTreeMap<Core, (Share, u32)>,
     /// By PG, the members that are not handed it for now: those with parity.
     spared: Vec<Vec<usize>>,
     /// Places looked at so far.
@@ -174,14 +174,14 @@ impl State {
                 }
             }
         }
-        let mut of_cores: SortedMap<Core, u64> = SortedMap::new();
+        let mut of_cores: BTreeMap<Core, u64> = BTreeMap::new();
         for (spot, fair) in spots.iter().zip(&fair) {
             *of_cores.entry((spot.node, spot.core)).or_default() += fair;
         }
         let share = |fair: u64| Share::new(fair, PRIMARY_TOLERANCE_PERCENT);
         Self {
             first: vec![None; members.len()],
-            led: vec![SortedSet::new(); spots.len()],
+            led: vec![BTreeSet::new(); spots.len()],
             able,
             shares: fair.into_iter().map(share).collect(),
             cores: of_cores.into_iter().map(|(core, fair)| (core, (share(fair), 0))).collect(),
@@ -259,7 +259,7 @@ impl State {
     }
 
     fn steps(&self, from: usize, members: &[Vec<usize>], seen: &[bool]) -> Vec<(usize, u32)> {
-        let mut steps: SortedMap<usize, u32> = SortedMap::new();
+        let mut steps: BTreeMap<usize, u32> = BTreeMap::new();
         for &pg in self.led.get(from).into_iter().flatten() {
             self.look(1);
             let list = members.get(pg as usize).map_or(&[][..], Vec::as_slice);
@@ -278,7 +278,7 @@ impl State {
     /// A chain of hand-overs that ends at one of `takers`, searched from there: a large cluster has too many donors to start from.
     fn fetch(&self, takers: &[usize], donor: impl Fn(usize) -> Option<i64>) -> Option<Vec<PgTransfer>> {
         let leaders = |to: usize, seen: &[bool]| {
-            let mut steps: SortedMap<usize, u32> = SortedMap::new();
+            let mut steps: BTreeMap<usize, u32> = BTreeMap::new();
             for &pg in self.able.get(to).into_iter().flatten().filter(|&&pg| !self.is_spared(pg, to)) {
                 self.look(1);
                 let from = self.first.get(pg as usize).copied().flatten();

@@ -4,7 +4,7 @@ use crate::rails;
 use crate::records::layout::Spread;
 use crate::records::map::{FailureDomain, PG_COUNT_MAX};
 use crate::topology::Topology;
-use collections::SortedSet;
+use std::collections::BTreeSet;
 use thiserror::Error;
 use wire::shard::{Code, WIDTH_MAX};
 
@@ -175,7 +175,7 @@ impl Rule {
     fn too_few_places(&self, of_class: &Topology, room: &Topology, kind: &str) -> PlacementError {
         let level = self.spread.level.map_or("host", |level| level.word());
         let most = self.spread.most(self.failure_domain).unwrap_or(self.copies);
-        let have = room.spots().iter().map(|spot| spot.group(&self.spread)).collect::<SortedSet<_>>().len();
+        let have = room.spots().iter().map(|spot| spot.group(&self.spread)).collect::<BTreeSet<_>>().len();
         let places = |most| {
             room.places(self.failure_domain, &Spread { per_domain: Some(most), ..self.spread.clone() })
         };

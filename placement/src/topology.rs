@@ -3,7 +3,7 @@
 use crate::rails::DiskPart;
 use crate::records::layout::{Layout, Level, Spread, Weight};
 use crate::records::map::{FailureDomain, Node, Slice};
-use collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use wire::{DiskUuid, NodeId, PoolId, SliceId};
 
@@ -80,9 +80,9 @@ impl Topology {
     /// record is stale, or somebody copied a disk; either way it is one failure domain less, never one
     /// more). A slice without space takes no data.
     pub fn new<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Self {
-        let mut claimed: SortedMap<SliceId, (&Node, DiskUuid, &Slice, DiskPart)> = SortedMap::new();
-        let mut hosts: SortedMap<&str, u32> = SortedMap::new();
-        let mut disks: SortedMap<DiskUuid, u32> = SortedMap::new();
+        let mut claimed: BTreeMap<SliceId, (&Node, DiskUuid, &Slice, DiskPart)> = BTreeMap::new();
+        let mut hosts: BTreeMap<&str, u32> = BTreeMap::new();
+        let mut disks: BTreeMap<DiskUuid, u32> = BTreeMap::new();
         for node in nodes {
             hosts.insert(&node.host, 0);
             for disk in &node.disks {
@@ -120,15 +120,15 @@ impl Topology {
     /// The same with what people say about the hardware. A host stands in one place: where its nodes disagree, the one with the
     /// higher number counts.
     pub fn with(mut self, layout: &Layout) -> Self {
-        let hosts: SortedMap<NodeId, u32> = self.spots.iter().map(|spot| (spot.node, spot.host)).collect();
-        let mut stands: SortedMap<(u32, Level), &String> = SortedMap::new();
+        let hosts: BTreeMap<NodeId, u32> = self.spots.iter().map(|spot| (spot.node, spot.host)).collect();
+        let mut stands: BTreeMap<(u32, Level), &String> = BTreeMap::new();
         for (host, location) in hosts.iter().filter_map(|(node, host)| Some((*host, layout.nodes.get(node)?)))
         {
             stands.extend(location.iter().map(|(level, label)| ((host, *level), label)));
         }
-        let mut labels: SortedMap<&String, u32> = stands.values().map(|label| (*label, 0)).collect();
+        let mut labels: BTreeMap<&String, u32> = stands.values().map(|label| (*label, 0)).collect();
         number(&mut labels);
-        let mut fronts: SortedMap<DiskUuid, u32> = SortedMap::new();
+        let mut fronts: BTreeMap<DiskUuid, u32> = BTreeMap::new();
         for spot in &mut self.spots {
             let traits = layout.disks.get(&spot.disk);
             let front = traits.and_then(|traits| traits.behind).unwrap_or(spot.disk);
@@ -161,7 +161,7 @@ impl Topology {
 
     /// A disk that has lost slices would be missing from their rails, so its other slices stand in on all rails.
     fn open_partial_disks(&mut self) {
-        let mut present: SortedMap<DiskUuid, usize> = SortedMap::new();
+        let mut present: BTreeMap<DiskUuid, usize> = BTreeMap::new();
         for spot in &self.spots {
             *present.entry(spot.disk).or_default() += 1;
         }
@@ -184,7 +184,7 @@ impl Topology {
     }
 
     /// The classes of all slices.
-    pub fn classes(&self) -> SortedSet<&str> {
+    pub fn classes(&self) -> BTreeSet<&str> {
         self.spots.iter().filter_map(|spot| self.class(spot)).collect()
     }
 
@@ -199,7 +199,7 @@ impl Topology {
     }
 
     /// The same without these nodes: they get no copies, and the ones that they have go elsewhere.
-    pub fn without(&self, nodes: &SortedSet<NodeId>) -> Self {
+    pub fn without(&self, nodes: &BTreeSet<NodeId>) -> Self {
         self.only(|spot| !nodes.contains(&spot.node))
     }
 
@@ -210,7 +210,7 @@ impl Topology {
     }
 
     /// The same with these nodes leading nothing.
-    pub fn following(mut self, nodes: &SortedSet<NodeId>) -> Self {
+    pub fn following(mut self, nodes: &BTreeSet<NodeId>) -> Self {
         self.spots.iter_mut().for_each(|spot| spot.leads = !nodes.contains(&spot.node));
         self
     }
@@ -232,19 +232,19 @@ impl Topology {
 
     /// Number of failure domains that hold at least one slice.
     pub fn domains(&self, kind: FailureDomain) -> usize {
-        self.spots.iter().map(|spot| spot.domain(kind)).collect::<SortedSet<_>>().len()
+        self.spots.iter().map(|spot| spot.domain(kind)).collect::<BTreeSet<_>>().len()
     }
 
     /// What a message adds where it counts fewer disks than a person would.
     pub fn hint_of_ssds(&self, kind: FailureDomain) -> &'static str {
-        let disks: SortedSet<_> = self.spots.iter().map(|spot| spot.disk).collect();
+        let disks: BTreeSet<_> = self.spots.iter().map(|spot| spot.disk).collect();
         let are_joined = kind == FailureDomain::Disk && disks.len() > self.domains(kind);
         if are_joined { ". Disks behind one SSD count as one" } else { "" }
     }
 
     /// Most members that a PG of such a pool can have here.
     pub fn places(&self, kind: FailureDomain, spread: &Spread) -> usize {
-        let mut groups: SortedMap<Option<u32>, SortedSet<u32>> = SortedMap::new();
+        let mut groups: BTreeMap<Option<u32>, BTreeSet<u32>> = BTreeMap::new();
         let room = self.for_pool(spread);
         for spot in room.spots() {
             groups.entry(spot.group(spread)).or_default().insert(spot.domain(kind));
@@ -254,7 +254,7 @@ impl Topology {
     }
 }
 
-fn number<K: Ord>(map: &mut SortedMap<K, u32>) {
+fn number<K: Ord>(map: &mut BTreeMap<K, u32>) {
     for (at, slot) in map.values_mut().enumerate() {
         *slot = at as u32;
     }

@@ -4,16 +4,16 @@
 //! whose branches are ranges of numbers. Stacks are given with their highest layer first.
 
 use crate::records::layers::Lineage;
-use collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::layers::{Level, blocks};
 use wire::{Layer, OBJECT_BLOCKS};
 
 /// The views of one image, by their top layers.
 #[derive(Clone, Debug, Default)]
 pub struct Tree {
-    views: SortedMap<Layer, Lineage>,
+    views: BTreeMap<Layer, Lineage>,
     /// The first layer of each branch, the layer that it grows from, and how many views have it.
-    branches: SortedMap<(Layer, Layer), usize>,
+    branches: BTreeMap<(Layer, Layer), usize>,
 }
 
 /// The views that look through to a layer.
@@ -106,7 +106,7 @@ impl Tree {
 
     /// The gaps of a view, lowest first, in which no view has its top and no branch begins or forks off.
     pub fn unused_gaps(&self, view: &Lineage) -> impl Iterator<Item = (Layer, Layer)> {
-        let ends: SortedSet<Layer> =
+        let ends: BTreeSet<Layer> =
             self.branches.keys().flat_map(|(first, below)| [*first, *below]).collect();
         view.gaps.iter().copied().filter(move |(below, above)| {
             let highest = ends
@@ -120,7 +120,7 @@ impl Tree {
     /// Calls `each` with every object of a stack and its readers. Returns the blocks that some view finds in no layer.
     pub fn walk(&self, stack: &[Level], mut each: impl FnMut(Level, &Readers)) -> u32 {
         let mut branches = self.branches.keys().rev().peekable();
-        let mut forks: SortedMap<Layer, Readers> = SortedMap::new();
+        let mut forks: BTreeMap<Layer, Readers> = BTreeMap::new();
         let (mut readers, mut above) = (Readers::default(), Layer(u32::MAX));
         for level in stack.iter().map(Some).chain([None]) {
             let layer = level.map_or(Layer::BASE, |level| level.layer);

@@ -4,10 +4,10 @@
 
 mod common;
 
-use collections::SortedMap;
 use common::{GIB, cluster, node};
 use placement::layout::{Layout, Level, Spread, Weight};
 use placement::{FailureDomain, Node, Rule, Topology, assign};
+use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::PathBuf;
 use wire::SliceId;
@@ -27,7 +27,7 @@ fn name(nodes: &[Node], slice: SliceId) -> String {
 
 fn table(title: &str, nodes: &[Node], lists: &[Vec<SliceId>], before: Option<&[Vec<SliceId>]>) -> String {
     let mut out = format!("{title}\n\n  PG  primary, then the other copies (* = new here)\n");
-    let mut count: SortedMap<SliceId, (u32, u32)> = SortedMap::new();
+    let mut count: BTreeMap<SliceId, (u32, u32)> = BTreeMap::new();
     for node in nodes {
         for slice in node.disks.iter().flat_map(|d| &d.slices) {
             count.insert(slice.id, (0, 0));

@@ -3,11 +3,11 @@
 
 mod common;
 
-use collections::{SortedMap, SortedSet};
 use common::{GIB, cluster, node};
 use placement::layout::{DiskTraits, Layout, Level, Spread, Weight};
 use placement::{Assigner, FailureDomain, LOOKS_PER_STEP, Node, Rule, Topology, assign};
 use proptest::prelude::*;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use wire::{DiskUuid, SliceId};
 
@@ -40,7 +40,7 @@ fn check(all: &Topology, layout: &Layout, rule: &Rule, lists: &Lists) {
     for list in lists {
         let spots: Vec<_> = list.iter().map(|slice| all.spot(*slice).unwrap()).collect();
         let traits = |at: usize| &layout.disks[&spots[at].disk];
-        let fronts: SortedSet<_> =
+        let fronts: BTreeSet<_> =
             (0..list.len()).map(|at| traits(at).behind.unwrap_or(spots[at].disk)).collect();
         assert_eq!(fronts.len(), usize::from(rule.copies));
         let on_host = if rule.failure_domain == FailureDomain::Host { Some(1) } else { None };
@@ -139,7 +139,7 @@ fn a_replacement_keeps_class_and_weight_but_neither_a_drain_nor_flash_for_a_pair
 
 /// By how many percent the fullest disk is above the mean, where each pool holds this many bytes.
 fn fullest(all: &Topology, pools: &[Lists], contents: [f64; 5]) -> f64 {
-    let mut disks: SortedMap<DiskUuid, (f64, f64)> = SortedMap::new();
+    let mut disks: BTreeMap<DiskUuid, (f64, f64)> = BTreeMap::new();
     for spot in all.spots().iter().filter(|spot| spot.weight > Weight::NONE) {
         disks.entry(spot.disk).or_default().1 += spot.weighted_bytes() as f64;
     }
@@ -157,7 +157,7 @@ fn fullest(all: &Topology, pools: &[Lists], contents: [f64; 5]) -> f64 {
 fn must_move(all: &Topology, before: &Lists) -> f64 {
     let places = before.iter().flatten().count() as f64;
     let bytes: f64 = all.spots().iter().map(|spot| spot.weighted_bytes() as f64).sum();
-    let mut lack: SortedMap<DiskUuid, f64> = SortedMap::new();
+    let mut lack: BTreeMap<DiskUuid, f64> = BTreeMap::new();
     for spot in all.spots() {
         *lack.entry(spot.disk).or_default() += places * spot.weighted_bytes() as f64 / bytes;
     }
@@ -239,7 +239,7 @@ fn place_large(hosts: u64, pgs: u32, mut each: impl FnMut(&str, u64, u64)) {
             };
             each(&format!("{racks} racks, rails {rails:?}, {what}"), assigner.looks(), most);
             check(&all, &layout, &rule, &lists);
-            let (used, led): (SortedSet<_>, SortedSet<_>) =
+            let (used, led): (BTreeSet<_>, BTreeSet<_>) =
                 (lists.iter().flatten().collect(), lists.iter().map(|list| list[0]).collect());
             assert_eq!([used.len(), led.len()], [all.spots().len(); 2]);
         }

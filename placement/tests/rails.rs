@@ -3,11 +3,11 @@
 
 mod common;
 
-use collections::{SortedMap, SortedSet};
 use common::{GIB, cluster, node};
 use placement::layout::{Layout, Spread};
 use placement::{FailureDomain, Node, Rule, Topology, assign};
 use proptest::prelude::*;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::SliceId;
 
 type Lists = Vec<Vec<SliceId>>;
@@ -28,7 +28,7 @@ fn topology(nodes: &[Node]) -> Topology {
 
 /// The most cores of one host with which a core shares a PG.
 fn partners(all: &Topology, lists: &Lists) -> usize {
-    let mut partners: SortedMap<_, SortedSet<u16>> = SortedMap::new();
+    let mut partners: BTreeMap<_, BTreeSet<u16>> = BTreeMap::new();
     for list in lists {
         let spots = Vec::from_iter(list.iter().map(|slice| all.spot(*slice).unwrap()));
         for own in &spots {
@@ -37,12 +37,12 @@ fn partners(all: &Topology, lists: &Lists) -> usize {
             }
         }
     }
-    partners.values().map(SortedSet::len).max().unwrap()
+    partners.values().map(BTreeSet::len).max().unwrap()
 }
 
 /// The PGs for each GiB of the fullest slice.
 fn fullest(all: &Topology, lists: &Lists) -> f64 {
-    let mut loads: SortedMap<SliceId, f64> = SortedMap::new();
+    let mut loads: BTreeMap<SliceId, f64> = BTreeMap::new();
     for slice in lists.iter().flatten() {
         *loads.entry(*slice).or_default() += GIB as f64 / all.spot(*slice).unwrap().size_bytes as f64;
     }
@@ -65,7 +65,7 @@ fn a_core_has_one_partner_on_each_host_and_a_lost_disk_is_rebuilt_from_all_other
     let disk_of = |slice: &SliceId| all.spot(*slice).unwrap().disk;
     let lost = nodes[0].disks[0].uuid;
     let degraded = lists.iter().filter(|list| list.iter().any(|slice| disk_of(slice) == lost));
-    let sources: SortedSet<_> = degraded.flatten().map(disk_of).filter(|disk| *disk != lost).collect();
+    let sources: BTreeSet<_> = degraded.flatten().map(disk_of).filter(|disk| *disk != lost).collect();
     assert_eq!(sources.len(), 4 * 8);
 }
 

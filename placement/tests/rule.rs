@@ -3,13 +3,13 @@
 
 mod common;
 
-use collections::{SortedMap, SortedSet};
 use common::{GIB, cluster, node};
 use placement::{
     Assigner, FailureDomain, LOOKS_PER_STEP, Node, PgRecord, PgTarget, PlacementError, Rule,
     TOLERANCE_PERCENT, Topology, assign,
 };
 use proptest::prelude::*;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use wire::SliceId;
 use wire::shard::{Code, Position};
@@ -20,8 +20,8 @@ fn rule(copies: u8, pg_count: u32) -> Rule {
     Rule { copies, pg_count, failure_domain: FailureDomain::Host, seed: 1, spread: Default::default() }
 }
 
-fn loads(lists: &Lists) -> SortedMap<SliceId, u32> {
-    let mut out = SortedMap::new();
+fn loads(lists: &Lists) -> BTreeMap<SliceId, u32> {
+    let mut out = BTreeMap::new();
     for slice in lists.iter().flatten() {
         *out.entry(*slice).or_default() += 1;
     }
@@ -30,8 +30,8 @@ fn loads(lists: &Lists) -> SortedMap<SliceId, u32> {
 
 /// Fair shares by a second, independent method: raise the level until everything is placed, domains
 /// capped at one copy per PG.
-fn fair(topology: &Topology, rule: &Rule) -> SortedMap<SliceId, f64> {
-    let mut weights: SortedMap<u32, f64> = SortedMap::new();
+fn fair(topology: &Topology, rule: &Rule) -> BTreeMap<SliceId, f64> {
+    let mut weights: BTreeMap<u32, f64> = BTreeMap::new();
     for spot in topology.spots() {
         *weights.entry(spot.domain(rule.failure_domain)).or_default() += spot.size_bytes as f64;
     }
@@ -54,7 +54,7 @@ fn check_valid(topology: &Topology, rule: &Rule, lists: &Lists) {
     assert_eq!(lists.len(), rule.pg_count as usize);
     for list in lists {
         assert_eq!(list.len(), usize::from(rule.copies));
-        let domains: SortedSet<u32> =
+        let domains: BTreeSet<u32> =
             list.iter().map(|s| topology.spot(*s).unwrap().domain(rule.failure_domain)).collect();
         assert_eq!(domains.len(), list.len(), "two copies share a domain: {list:?}");
     }
@@ -70,8 +70,8 @@ fn check_balance(topology: &Topology, rule: &Rule, lists: &Lists) {
 
 /// Primaries against each slice's and core's members.
 fn check_primaries(topology: &Topology, lists: &Lists, tolerance: f64) {
-    let mut slices: SortedMap<SliceId, (f64, f64)> = SortedMap::new();
-    let mut cores: SortedMap<(wire::NodeId, u16), (f64, f64)> = SortedMap::new();
+    let mut slices: BTreeMap<SliceId, (f64, f64)> = BTreeMap::new();
+    let mut cores: BTreeMap<(wire::NodeId, u16), (f64, f64)> = BTreeMap::new();
     for list in lists {
         for (place, slice) in list.iter().enumerate() {
             let spot = topology.spot(*slice).unwrap();
@@ -126,7 +126,7 @@ fn check_leaving(topology: &Topology, rule: &Rule, before: &Lists, gone: SliceId
     let own: Vec<&Vec<SliceId>> = before.iter().filter(|list| list.contains(&gone)).collect();
     let domain = |slice: &SliceId| topology.spot(*slice).map(|spot| spot.domain(rule.failure_domain));
     let loads = loads(before);
-    let mut lacks: SortedMap<u32, usize> = SortedMap::new();
+    let mut lacks: BTreeMap<u32, usize> = BTreeMap::new();
     for (slice, fair) in fair(topology, rule) {
         // Whoever should have a PG has one. The rule's bounds are rounded in units of 1/65536.
         let low = (fair * (1.0 - TOLERANCE_PERCENT as f64 / 100.0)).max(fair.min(1.0)) + 0.001;
@@ -242,7 +242,7 @@ proptest! {
 /// where the share is a whole one.
 fn check_within_hosts(topology: &Topology, rule: &Rule, lists: &Lists, tolerance: f64) {
     let (loads, fair) = (loads(lists), fair(topology, rule));
-    let mut spread: SortedMap<u32, (f64, f64)> = SortedMap::new();
+    let mut spread: BTreeMap<u32, (f64, f64)> = BTreeMap::new();
     for spot in topology.spots() {
         let (load, fair) = (f64::from(loads.get(&spot.slice).copied().unwrap_or(0)), fair[&spot.slice]);
         let (low, high) = ((fair * (1.0 - tolerance)).floor(), (fair * (1.0 + tolerance)).ceil());
@@ -280,7 +280,7 @@ fn a_small_image_lies_in_as_many_pgs_as_it_has_stripes_and_no_more() {
     let objects = 2 * placement::PG_STRIPE_OBJECTS;
     for image in 1..100 {
         let object = |index| wire::ObjectId { pool: wire::PoolId(1), image: wire::ImageId(image), index };
-        let pgs: SortedSet<u32> =
+        let pgs: BTreeSet<u32> =
             (0..objects).map(|index| placement::pg_of(object(index), 32).index).collect();
         assert!(pgs.len() <= 2, "8 MiB lie in {} PGs", pgs.len());
     }
@@ -357,10 +357,10 @@ fn a_lost_slice_is_rebuilt_by_many_and_its_primaries_spread() {
     let topology = Topology::new(&nodes);
     let lists = assign(&topology, &rule(3, 480), &[]).unwrap();
     let lost = nodes[0].disks[0].slices[0].id;
-    let partners: SortedSet<SliceId> =
+    let partners: BTreeSet<SliceId> =
         lists.iter().filter(|l| l.contains(&lost)).flatten().copied().filter(|s| *s != lost).collect();
     assert_eq!(partners.len(), 14, "every slice of another host shares a PG with it");
-    let mut heirs: SortedMap<SliceId, u32> = SortedMap::new();
+    let mut heirs: BTreeMap<SliceId, u32> = BTreeMap::new();
     for list in lists.iter().filter(|l| l[0] == lost) {
         *heirs.entry(list[1]).or_default() += 1;
     }
@@ -412,7 +412,7 @@ fn a_node_that_leads_nothing_keeps_its_copies_and_the_others_share_its_primaries
     let following = topology.clone().following(&two);
     let after = assign(&following, &rule, &before).unwrap();
     assert_eq!(moved(&before, &after), 0);
-    let mut led: SortedMap<wire::NodeId, u32> = SortedMap::new();
+    let mut led: BTreeMap<wire::NodeId, u32> = BTreeMap::new();
     for list in &after {
         *led.entry(topology.spot(list[0]).unwrap().node).or_default() += 1;
     }
@@ -444,7 +444,7 @@ fn place_coded(all: &Topology, room: &Topology, code: Code, pgs: u32, before: &[
         let old = before.get(pg).cloned().unwrap_or_default();
         let aim = PgTarget::new(Some(code), &old, &target, &positions).unwrap();
         assert!(aim.target == target && target.iter().all(|slice| aim.positions[slice] == positions[slice]));
-        assert_eq!(positions.values().collect::<SortedSet<_>>().len(), target.len());
+        assert_eq!(positions.values().collect::<BTreeSet<_>>().len(), target.len());
         PgRecord { in_sync: target.clone(), target, positions, ..old }
     };
     lists.into_iter().zip(dealt).enumerate().map(record).collect()
@@ -452,7 +452,7 @@ fn place_coded(all: &Topology, room: &Topology, code: Code, pgs: u32, before: &[
 
 /// How far the slice that is furthest from its share of some positions is from it, in PGs.
 fn unevenness(records: &[PgRecord], positions: std::ops::Range<u8>) -> f64 {
-    let mut excess: SortedMap<SliceId, f64> = SortedMap::new();
+    let mut excess: BTreeMap<SliceId, f64> = BTreeMap::new();
     for record in records {
         for (slice, position) in &record.positions {
             let share = positions.len() as f64 / record.target.len() as f64;
@@ -496,7 +496,7 @@ fn a_slice_inherits_the_position_of_its_own_host_when_several_move_at_once() {
     let (code, all) = (Code::new(4, 2).unwrap(), Topology::new(&cluster(6, 2, 1, 1)));
     let before = place_coded(&all, &all.only(|spot| spot.slice.0 % 10_000 == 0), code, 32, &[]);
     let after = place_coded(&all, &all.only(|spot| spot.slice.0 % 10_000 != 0), code, 32, &before);
-    let by_host = |record: &PgRecord| -> SortedMap<u64, Position> {
+    let by_host = |record: &PgRecord| -> BTreeMap<u64, Position> {
         record.positions.iter().map(|(slice, position)| (slice.0 / 10_000, *position)).collect()
     };
     assert!(

@@ -2,18 +2,18 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use collections::{SortedMap, SortedSet};
 use placement::gaps::EmptyGaps;
 use placement::layers::Lineage;
 use placement::tree::{Compaction, Tree, difference};
 use proptest::prelude::*;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::layers::{Level, blocks};
 use wire::{ImageId, Layer};
 
 /// Which write each block is from; 0 is zeroes.
-type Blocks = SortedMap<usize, usize>;
+type Blocks = BTreeMap<usize, usize>;
 
-fn levels(stored: &SortedMap<Layer, Blocks>) -> Vec<Level> {
+fn levels(stored: &BTreeMap<Layer, Blocks>) -> Vec<Level> {
     let mask = |blocks: &Blocks, least| {
         blocks.iter().filter(|(_, write)| **write >= least).map(|(block, _)| 1 << block).sum()
     };
@@ -32,7 +32,7 @@ proptest! {
 }
 
 /// Of these of four PGs.
-fn report(ends: SortedSet<Layer>, pgs: std::ops::Range<u32>) -> EmptyGaps {
+fn report(ends: BTreeSet<Layer>, pgs: std::ops::Range<u32>) -> EmptyGaps {
     let mut report = EmptyGaps { ends, ..EmptyGaps::new(ImageId(1), 4) };
     pgs.for_each(|pg| report.add_pg(pg));
     report
@@ -58,7 +58,7 @@ fn a_gap_goes_only_when_each_pg_has_reported_it_once() {
 }
 
 fn run(steps: &[(u8, u32)]) {
-    let (mut tree, mut stored) = (Tree::default(), SortedMap::<Layer, Blocks>::new());
+    let (mut tree, mut stored) = (Tree::default(), BTreeMap::<Layer, Blocks>::new());
     // The head comes first.
     let mut views = vec![(Lineage::default(), Blocks::new())];
     tree.insert(Lineage::default());
@@ -111,7 +111,7 @@ fn run(steps: &[(u8, u32)]) {
     }
 }
 
-fn check(tree: &Tree, stored: &SortedMap<Layer, Blocks>, views: &[(Lineage, Blocks)]) {
+fn check(tree: &Tree, stored: &BTreeMap<Layer, Blocks>, views: &[(Lineage, Blocks)]) {
     let (stack, (head, now)) = (levels(stored), &views[0]);
     for (view, expected) in views {
         let mut read: Blocks = stored
@@ -140,7 +140,7 @@ fn check(tree: &Tree, stored: &SortedMap<Layer, Blocks>, views: &[(Lineage, Bloc
             }
         }
     });
-    let classes: SortedSet<Vec<bool>> =
+    let classes: BTreeSet<Vec<bool>> =
         stored.keys().map(|layer| views.iter().map(|(view, _)| view.has(*layer)).collect()).collect();
     assert_eq!(classes.len(), stored.len(), "objects with the same views are merged");
     let is_frozen = |layer: &Layer| head.has(*layer) && views[1..].iter().any(|(view, _)| view.has(*layer));

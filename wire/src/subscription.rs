@@ -3,7 +3,7 @@
 
 use crate::Revision;
 use crate::control::{Change, KeyValue};
-use collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The prefix of every key.
 pub const ALL_KEYS: &str = "/";
@@ -96,12 +96,12 @@ pub struct Difference {
 impl Difference {
     /// Compares a copy with a snapshot. `is_same` says whether what the copy keeps of a key is up to date.
     pub fn between<'a, V>(
-        copy: &SortedMap<String, V>,
+        copy: &BTreeMap<String, V>,
         snapshot: impl IntoIterator<Item = &'a KeyValue>,
         is_same: impl Fn(&V, &KeyValue) -> bool,
     ) -> Self {
         let mut puts = Vec::new();
-        let mut present = SortedSet::new();
+        let mut present = BTreeSet::new();
         for item in snapshot {
             present.insert(&item.key);
             if !copy.get(&item.key).is_some_and(|kept| is_same(kept, item)) {

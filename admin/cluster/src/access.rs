@@ -2,7 +2,6 @@
 
 use crate::Error;
 use crate::cluster::{Cluster, Contact, decode};
-use collections::SortedSet;
 use meta::problems::{SecretChangeWait, left_out_of_secret};
 use meta::txn::access::unfinished_change;
 use meta::txn::{Keys, listed, plural, some_of};
@@ -12,6 +11,7 @@ use placement::{Node, key};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use support_os::process::parallel_map;
 use wire::access::{Clients, Denial, SECRET_BYTES, Secret};
@@ -200,7 +200,7 @@ impl ConnectedClients {
         let contact = &cluster.contact;
         let replies = parallel_map(&live, THREADS_MAX, |node| query_node(contact, node));
 
-        let mut seen = SortedSet::new();
+        let mut seen = BTreeSet::new();
         for (node, reply) in live.iter().zip(replies) {
             // A failed query counts as an incomplete list, which is reported below.
             let reply = reply.unwrap_or(NodeClients { clients: Vec::new(), is_complete: false });

@@ -12,13 +12,13 @@ pub use schedule::ScheduleRule;
 
 use crate::Error;
 use crate::cluster::Cluster;
-use collections::{SortedMap, SortedSet};
 use meta::selection::{ImageSet, NUMBERS_MAX, of_numbers};
 use meta::txn::{Keys, some_of};
 use placement::layers::{self, Layers, Snapshot};
 use placement::{Image, key};
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, Layer};
 
 /// A snapshot of an image, a file system or an S3 store.
@@ -93,10 +93,10 @@ pub enum CloneDepth {
 /// Which image was cloned from which snapshot. It includes the removed images that clones still need.
 pub struct CloneGraph {
     /// The images that exist, in any state.
-    pub images: SortedMap<ImageId, Image>,
+    pub images: BTreeMap<ImageId, Image>,
     /// The records of all images that have layers, including removed ones.
-    pub layers: SortedMap<ImageId, Layers>,
-    clones_by_snapshot: SortedMap<(ImageId, Layer), Vec<ImageId>>,
+    pub layers: BTreeMap<ImageId, Layers>,
+    clones_by_snapshot: BTreeMap<(ImageId, Layer), Vec<ImageId>>,
 }
 
 impl CloneGraph {
@@ -119,7 +119,7 @@ impl CloneGraph {
 
     /// Reads at least the part with the images of these snapshots, and their descendants.
     pub fn read_for(cluster: &mut Cluster, snapshots: &[Snapshot]) -> Result<Self, Error> {
-        let images = Vec::from_iter(SortedSet::from_iter(snapshots.iter().map(|snapshot| snapshot.image)));
+        let images = Vec::from_iter(BTreeSet::from_iter(snapshots.iter().map(|snapshot| snapshot.image)));
         match images[..] {
             [] => Self::new(&Keys::default()),
             [image] => Self::read_family(cluster, image),
@@ -129,10 +129,10 @@ impl CloneGraph {
 
     fn new(keys: &Keys) -> Result<Self, Error> {
         let records: Vec<Layers> = keys.all(layers::LAYERS)?;
-        let layers: SortedMap<ImageId, Layers> =
+        let layers: BTreeMap<ImageId, Layers> =
             records.into_iter().map(|record| (record.image, record)).collect();
 
-        let mut clones_by_snapshot: SortedMap<_, Vec<ImageId>> = SortedMap::new();
+        let mut clones_by_snapshot: BTreeMap<_, Vec<ImageId>> = BTreeMap::new();
         for (&image, record) in &layers {
             // A parent is always older than its clone. Checking that keeps a record which was edited by hand from making a cycle.
             if let Some(parent) = record.parent

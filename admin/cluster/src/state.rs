@@ -7,7 +7,6 @@ pub use describe::describe_forecast;
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::disk_status::{self, DiskStatus};
-use collections::SortedSet;
 use meta::clock::ClockReading;
 use meta::drains::{self, PgCounts};
 use meta::pg_tally::{missing_copies, state_of};
@@ -19,6 +18,7 @@ use meta::txn::{AdminError, Keys, reads_map};
 use meta::usage::UsageReport;
 use meta::view::{ImageTotals, View};
 use placement::{Image, Node, PgRecord, PgStat, PgWord, key};
+use std::collections::BTreeSet;
 use wire::query::Query;
 use wire::{DiskUuid, ImageId, NodeId, PgId, SliceId};
 
@@ -239,7 +239,7 @@ impl ClusterState {
 
     /// The names of the slices that may have shards of a placement group, and are unreachable but not retired.
     pub fn unreachable_sources(&self, record: &PgRecord) -> Vec<String> {
-        let sources: SortedSet<SliceId> = record.positions.keys().chain(&record.former).copied().collect();
+        let sources: BTreeSet<SliceId> = record.positions.keys().chain(&record.former).copied().collect();
         sources
             .into_iter()
             .filter(|slice| !self.view.serves(*slice) && !self.view.gone().has(*slice))
@@ -248,8 +248,8 @@ impl ClusterState {
     }
 
     /// The slices that are down and hold a complete copy or shard of a placement group with too few others.
-    pub fn irreplaceable_down_slices(&self) -> SortedSet<SliceId> {
-        let mut slices = SortedSet::new();
+    pub fn irreplaceable_down_slices(&self) -> BTreeSet<SliceId> {
+        let mut slices = BTreeSet::new();
         for (pg, record) in self.pg_records() {
             if !self.has_enough_sources(pg, record) {
                 slices.extend(record.in_sync.iter().filter(|slice| !self.view.serves(**slice)));

@@ -7,9 +7,9 @@ pub use crate::cluster::user_query::{
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::error::{InUse, NoReplyReason, SilentNode};
-use collections::{SortedMap, SortedSet};
 use placement::layers::Snapshot;
 use placement::{Access, Image, ImageUser};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use support_os::deadline::Stopwatch;
 use wire::{ImageId, Layer};
@@ -106,13 +106,13 @@ fn snapshot_readers(cluster: &mut Cluster, snapshots: &[Snapshot]) -> Result<Vec
     let Some(first) = snapshots.first() else { return Ok(Vec::new()) };
     let is_one_image = snapshots.iter().all(|snapshot| snapshot.image == first.image);
     let image = if is_one_image { Some(first.image) } else { None };
-    let wanted: SortedSet<(ImageId, Layer)> =
+    let wanted: BTreeSet<(ImageId, Layer)> =
         snapshots.iter().map(|snapshot| (snapshot.image, snapshot.lineage.layer)).collect();
 
     cluster.wait_until(CLOSE_GRACE, |cluster, timed_out| {
         let report = query(cluster, image, QueryScope::LiveNodes)?;
         let mut readers: Vec<ImageUser> =
-            report.by_image.into_values().flat_map(SortedMap::into_values).collect();
+            report.by_image.into_values().flat_map(BTreeMap::into_values).collect();
         readers.retain(|user| user.snapshots.iter().any(|layer| wanted.contains(&(user.image, *layer))));
 
         if readers.is_empty() || timed_out { Ok(Some(readers)) } else { Ok(None) }

@@ -1,6 +1,6 @@
 //! The words that hints are made of, and the generated names of snapshots.
 
-use collections::SortedSet;
+use std::collections::BTreeSet;
 use std::path::Path;
 
 /// The line that starts `drystone serve` on a host with the package.
@@ -22,7 +22,7 @@ pub fn dated_name<'a>(prefix: &str, ms: u64, taken: impl IntoIterator<Item = &'a
         "" => Some(1),
         suffix => suffix.strip_prefix('-')?.parse::<u64>().ok(),
     };
-    let numbers: SortedSet<u64> = taken.into_iter().filter_map(number_of).collect();
+    let numbers: BTreeSet<u64> = taken.into_iter().filter_map(number_of).collect();
     let mut successors = numbers.iter().rev().filter_map(|number| number.checked_add(1));
 
     match successors.find(|next| !numbers.contains(next)) {

@@ -21,7 +21,6 @@ use admin_cluster::plan::Plan;
 use admin_cluster::state::ClusterState;
 use admin_cluster::units::{ByteSize, typed};
 use clap::Args;
-use collections::SortedMap;
 use meta::problems::{JobBlocker, wait_of};
 use meta::txn::clones::{self, NewClone};
 use meta::txn::edit::Edit;
@@ -34,6 +33,7 @@ use placement::trouble::{Job, Stall};
 use placement::{Image, Pool};
 use schemars::JsonSchema;
 use serde::Deserialize;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use support_os::deadline::Deadline;
 use wire::ImageId;
@@ -67,7 +67,7 @@ pub struct Destination {
     /// Labels to give it; the flag may be repeated.
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = fields::parse_label)]
     #[serde(default, deserialize_with = "typed::pairs", skip_serializing_if = "Vec::is_empty")]
-    #[schemars(with = "SortedMap<String, String>")]
+    #[schemars(with = "BTreeMap<String, String>")]
     pub labels: Vec<(String, String)>,
 }
 

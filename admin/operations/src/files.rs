@@ -20,7 +20,6 @@ use admin_cluster::standalone::loopback_warning;
 use admin_cluster::units::{ByteSize, Count, Seconds, typed};
 use admin_cluster::words::START_SERVE;
 use clap::Args;
-use collections::SortedMap;
 use meta::txn::edit::Edit;
 use meta::txn::files::{FsChange, is_same_network, set_address};
 use meta::txn::some_of;
@@ -28,6 +27,7 @@ use placement::Image;
 use placement::files::{ADDRESS, Export, ExportPath, ExportedDirectory, FsOptions, HandleKey, Network};
 use schemars::JsonSchema;
 use serde::Deserialize;
+use std::collections::BTreeMap;
 use support_os::random_bytes;
 use wire::ImageId;
 
@@ -144,7 +144,7 @@ pub struct Create {
     /// Labels to give it; the flag may be repeated.
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = fields::parse_label)]
     #[serde(default, deserialize_with = "typed::pairs", skip_serializing_if = "Vec::is_empty")]
-    #[schemars(with = "SortedMap<String, String>")]
+    #[schemars(with = "BTreeMap<String, String>")]
     pub labels: Vec<(String, String)>,
 }
 

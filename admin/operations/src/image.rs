@@ -18,7 +18,6 @@ use admin_cluster::units::{Burst, ByteRate, ByteSize, Count, Seconds, typed};
 use admin_cluster::{Error, users};
 use clap::Args;
 use client::OpenMode;
-use collections::SortedMap;
 use meta::txn::edit::Edit;
 use meta::txn::{counted, images, some_of};
 use placement::files::{Kind, is_volume};
@@ -26,6 +25,7 @@ use placement::layers::ImageOptions;
 use placement::{Hold, Image, ImageState, Successor, key};
 use schemars::JsonSchema;
 use serde::Deserialize;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use support_os::deadline::Deadline;
 
@@ -67,7 +67,7 @@ pub struct Create {
     /// Labels to give it; the flag may be repeated.
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = fields::parse_label)]
     #[serde(default, deserialize_with = "typed::pairs", skip_serializing_if = "Vec::is_empty")]
-    #[schemars(with = "SortedMap<String, String>")]
+    #[schemars(with = "BTreeMap<String, String>")]
     pub labels: Vec<(String, String)>,
 }
 
@@ -158,7 +158,7 @@ pub struct Label {
     /// Labels to set.
     #[arg(value_name = "KEY=VALUE", value_parser = fields::parse_label)]
     #[serde(default, deserialize_with = "typed::pairs", skip_serializing_if = "Vec::is_empty")]
-    #[schemars(with = "SortedMap<String, String>")]
+    #[schemars(with = "BTreeMap<String, String>")]
     pub set: Vec<(String, String)>,
     /// Remove a label; may be repeated.
     #[arg(long, value_name = "KEY")]
@@ -169,7 +169,7 @@ pub struct Label {
 impl Operation for Label {
     const ROLE: RequiredRole = RequiredRole::Anyone;
     type Subject = Edit;
-    type Reply = SortedMap<String, String>;
+    type Reply = BTreeMap<String, String>;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         let image = cluster.image(&self.name)?.id;
@@ -194,7 +194,7 @@ fn label_lines(options: &ImageOptions) -> Vec<String> {
     options.labels.iter().map(|(key, value)| format!("{key}={value}")).collect()
 }
 
-fn labels_outcome(options: ImageOptions) -> Outcome<SortedMap<String, String>> {
+fn labels_outcome(options: ImageOptions) -> Outcome<BTreeMap<String, String>> {
     let text = label_lines(&options).join("\n");
     Outcome::new(options.labels, text)
 }

@@ -21,7 +21,6 @@ use admin_cluster::operation::{
 };
 use admin_cluster::plan::Plan;
 use clap::Args;
-use collections::{SortedMap, SortedSet};
 use meta::txn::access::{self, AccessRefusal, find_key, reads_key};
 use meta::txn::{AdminError, Keys, counted, quotas, tenants};
 use meta::usage::KeyScope;
@@ -33,6 +32,7 @@ use placement::quotas::{Account, KEY_QUOTAS, Quota, QuotaRecord};
 use placement::tenants::{SUSPENDED, TENANTS};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use wire::access::{Key, KeyRole, Rights, SecretId};
 use wire::control::MetaRequest;
@@ -94,7 +94,7 @@ pub fn list(cluster: &mut Cluster, context: &dyn Context) -> Result<Vec<ListedKe
         context.note(&gap);
     }
 
-    let mut clients_by_key: SortedMap<String, Vec<Connected>> = SortedMap::new();
+    let mut clients_by_key: BTreeMap<String, Vec<Connected>> = BTreeMap::new();
     for client in clients.other_processes(|_| true) {
         if let Some(key) = client.key.clone() {
             clients_by_key.entry(key).or_default().push(client);
@@ -375,7 +375,7 @@ pub struct Change {
 pub struct Rotation {
     new_secret: NewSecret,
     /// The old secrets that may be dropped to make room for the new one.
-    unused: SortedSet<SecretId>,
+    unused: BTreeSet<SecretId>,
 }
 
 /// The secrets that are known to be unused, if the key has no room for another.
@@ -383,14 +383,14 @@ fn evictable_secrets(
     cluster: &mut Cluster,
     record: &KeyRecord,
     in_file: Option<SecretId>,
-) -> Result<SortedSet<SecretId>, Error> {
+) -> Result<BTreeSet<SecretId>, Error> {
     if record.secrets.len() < KEY_SECRETS_MAX {
-        return Ok(SortedSet::new());
+        return Ok(BTreeSet::new());
     }
 
     let clients = ConnectedClients::query(cluster)?;
     if clients.incomplete_note().is_some() {
-        return Ok(SortedSet::new());
+        return Ok(BTreeSet::new());
     }
 
     // The file's secret stays, too: this command may be cut off before it has replaced the file.

@@ -10,7 +10,6 @@ use admin_cluster::operation::{
 use admin_cluster::plan::Plan;
 use admin_cluster::state::ClusterState;
 use clap::Args;
-use collections::{SortedMap, SortedSet};
 use meta::names::display_name;
 use meta::problems::{AffectedRanges, name_of};
 use meta::txn::files::split_volume_name;
@@ -23,6 +22,7 @@ use placement::losses::VOLUME_LOSSES;
 use placement::{Image, Pool};
 use schemars::JsonSchema;
 use serde::Deserialize;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, OBJECT_BYTES, PgId};
 
 pub(crate) const OPERATIONS: &[Definition] = &[Definition::of::<ResolvePg>("pg/resolve")];
@@ -51,7 +51,7 @@ pub struct ResolvePg {
     pub keep: Option<ConflictChoice>,
 }
 
-fn named(pgs: &SortedMap<PgId, LateCopies>) -> String {
+fn named(pgs: &BTreeMap<PgId, LateCopies>) -> String {
     listed(&Vec::from_iter(pgs.keys()), "placement group", "placement groups")
 }
 
@@ -78,9 +78,9 @@ fn volumes(view: &View) -> impl Iterator<Item = &Image> {
 }
 
 /// The volumes of which `--keep late` replaces objects.
-fn volumes_in_conflict<'a>(view: &'a View, pgs: &SortedMap<PgId, LateCopies>) -> Vec<&'a Image> {
+fn volumes_in_conflict<'a>(view: &'a View, pgs: &BTreeMap<PgId, LateCopies>) -> Vec<&'a Image> {
     let kept = pgs.values().flat_map(LateCopies::values).flat_map(|copy| &copy.kept.objects);
-    let images: SortedSet<ImageId> = kept.map(|object| object.image).collect();
+    let images: BTreeSet<ImageId> = kept.map(|object| object.image).collect();
     volumes(view).filter(|volume| images.contains(&volume.id)).collect()
 }
 
@@ -105,7 +105,7 @@ fn check_stopped(cluster: &mut Cluster, volume: &Image, action: &str) -> Result<
 fn check_whole(
     view: &View,
     volume: &Image,
-    pgs: &SortedMap<PgId, LateCopies>,
+    pgs: &BTreeMap<PgId, LateCopies>,
     action: &str,
 ) -> Result<(), Error> {
     let may_have_volume =
@@ -131,12 +131,12 @@ fn check_whole(
 /// What `--keep current` may take from files whose names have survived.
 #[derive(Default)]
 struct DataAtRisk {
-    pgs: SortedSet<PgId>,
-    volumes: SortedSet<ImageId>,
+    pgs: BTreeSet<PgId>,
+    volumes: BTreeSet<ImageId>,
 }
 
 impl DataAtRisk {
-    fn of(view: &View, pgs: &SortedMap<PgId, LateCopies>) -> Self {
+    fn of(view: &View, pgs: &BTreeMap<PgId, LateCopies>) -> Self {
         let first_index = DATA_AT / OBJECT_BYTES as u64;
 
         let mut at_risk = Self::default();
@@ -190,7 +190,7 @@ pub(crate) fn check_copies_can_go(current: &ClusterState, changed: &Pool) -> Res
 
 impl Operation for ResolvePg {
     const ROLE: RequiredRole = RequiredRole::Administrator;
-    type Subject = SortedMap<PgId, LateCopies>;
+    type Subject = BTreeMap<PgId, LateCopies>;
     type Reply = Done;
 
     fn plan(&self, cluster: &mut Cluster, context: &dyn Context) -> PlanResult<Self> {

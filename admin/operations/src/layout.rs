@@ -11,13 +11,13 @@ use admin_cluster::plan::Plan;
 use admin_cluster::state::ClusterState;
 use admin_cluster::units::{Seconds, Wait, typed};
 use clap::Args;
-use collections::SortedSet;
 use meta::txn::disks::slices_of;
 use meta::txn::layout::{self, DiskChange, factor, nodes_in, parse_weight};
 use meta::txn::{AdminError, Keys, reads_map, some_of};
 use placement::layout::{Level, Location, Weight};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use support_os::deadline::wall_ms;
 use wire::control::MetaRequest;
@@ -212,7 +212,7 @@ impl DiskSelection {
         require(!self.disks.is_empty(), "change no disk", "name one")?;
 
         let current = ClusterState::read(cluster)?;
-        let mut disks = SortedSet::new();
+        let mut disks = BTreeSet::new();
         for name in &self.disks {
             disks.insert(resolve_disk(&current, name, self.node)?.disk.uuid);
         }
@@ -247,7 +247,7 @@ fn disk_effects(before: &ClusterState, after: &ClusterState) -> Vec<String> {
 }
 
 pub struct PlannedDisks {
-    disks: SortedSet<DiskUuid>,
+    disks: BTreeSet<DiskUuid>,
     change: DiskChange,
     summary: String,
 }
@@ -408,7 +408,7 @@ impl DrainDomain {
 
 impl Operation for DrainDomain {
     const ROLE: RequiredRole = RequiredRole::Administrator;
-    type Subject = SortedSet<NodeId>;
+    type Subject = BTreeSet<NodeId>;
     type Reply = Changed;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
@@ -438,7 +438,7 @@ impl Operation for DrainDomain {
 }
 
 /// Refuses maintenance that would leave no majority of the metadata voters.
-fn check_quorum_without(current: &ClusterState, nodes: &SortedSet<NodeId>, what: &str) -> Result<(), Error> {
+fn check_quorum_without(current: &ClusterState, nodes: &BTreeSet<NodeId>, what: &str) -> Result<(), Error> {
     let voters = &current.roster.voters;
     let mut remaining = 0;
     for voter in voters {
@@ -461,7 +461,7 @@ fn check_quorum_without(current: &ClusterState, nodes: &SortedSet<NodeId>, what:
 /// Waits until the nodes of a failure domain have no primaries.
 fn wait_for_domain(
     cluster: &mut Cluster,
-    nodes: &SortedSet<NodeId>,
+    nodes: &BTreeSet<NodeId>,
     name: &str,
     seconds: u64,
 ) -> Result<(), Error> {

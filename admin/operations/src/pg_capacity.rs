@@ -4,10 +4,10 @@
 use admin_cluster::Error;
 use admin_cluster::cluster::{Cluster, decode};
 use admin_cluster::units::ByteSize;
-use collections::SortedSet;
 use meta::pg_count::{PGS_PER_CORE_MAX, record_bytes};
 use meta::txn::{Keys, counted};
 use placement::{Node, Pool, key};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use wire::query::Query;
 
@@ -79,7 +79,7 @@ pub(crate) fn check_metadata(
 pub(crate) fn check_cores(keys: &Keys, pool: &Pool) -> Result<(), Error> {
     let usable = keys.view()?.room();
     let eligible = usable.for_pool(&usable.spread(pool.id));
-    let cores = SortedSet::from_iter(eligible.spots().iter().map(|spot| (spot.node, spot.core))).len();
+    let cores = BTreeSet::from_iter(eligible.spots().iter().map(|spot| (spot.node, spot.core))).len();
 
     let copies = usize::from(pool.copies.max(1));
     let limit = (cores * PGS_PER_CORE_MAX / copies).max(PGS_PER_CORE_MAX);

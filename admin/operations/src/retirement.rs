@@ -6,11 +6,11 @@ use admin_cluster::cluster::Cluster;
 use admin_cluster::disk_status::DiskStatus;
 use admin_cluster::plan::Effect;
 use admin_cluster::state::ClusterState;
-use collections::SortedSet;
 use meta::txn::disks::is_retired;
 use meta::txn::{listed, plural};
 use placement::layout::Weight;
 use placement::{Disk, DiskFailure, Slice};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use wire::{DiskUuid, NodeId, PgId};
 
@@ -114,7 +114,7 @@ pub fn planned_loss(after: &ClusterState, lost: &[PgId]) -> Result<Vec<Effect>, 
     let mut lines = Vec::new();
     if !lost.is_empty() {
         lines.push(Effect::Plain(describe_loss(after, lost)?));
-        lines.extend(salvage::plan(after, lost, &SortedSet::new()));
+        lines.extend(salvage::plan(after, lost, &BTreeSet::new()));
     }
     Ok(lines)
 }

@@ -2,15 +2,15 @@
 
 use admin_cluster::plan::{Effect, warning};
 use admin_cluster::state::ClusterState;
-use collections::SortedSet;
 use meta::problems::merge_sources;
 use meta::salvage::salvage;
 use meta::txn::counted;
+use std::collections::BTreeSet;
 use wire::{PgId, SliceId};
 
 /// The lines of a plan that say from which disks these placement groups are salvaged. `accepted` are the slices of an outdated
 /// disk that the administrator accepts.
-pub fn plan(state: &ClusterState, pgs: &[PgId], accepted: &SortedSet<SliceId>) -> Vec<Effect> {
+pub fn plan(state: &ClusterState, pgs: &[PgId], accepted: &BTreeSet<SliceId>) -> Vec<Effect> {
     let view = &state.view;
     let mut salvaged = Vec::new();
     for pg in pgs {

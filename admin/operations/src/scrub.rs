@@ -10,11 +10,11 @@ use admin_cluster::operation::{
 use admin_cluster::plan::Plan;
 use admin_cluster::state::ClusterState;
 use clap::Args;
-use collections::SortedMap;
 use meta::txn::{counted, listed, reads_want_scrub, want_scrub};
 use placement::{PgRecord, ScrubDepth, ScrubRecord, key};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::PgId;
 use wire::control::Change;
@@ -104,7 +104,7 @@ impl Scrub {
 impl Operation for Scrub {
     const ROLE: RequiredRole = RequiredRole::Administrator;
     type Subject = Vec<PgId>;
-    type Reply = SortedMap<String, Scrubbed>;
+    type Reply = BTreeMap<String, Scrubbed>;
 
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         self.selection.plan(cluster, self.depth())
@@ -134,7 +134,7 @@ impl Operation for Scrub {
             text += &format!("\n{}", describe_missing(&missing));
         }
 
-        let mut reply = SortedMap::new();
+        let mut reply = BTreeMap::new();
         for (pg, record) in records {
             let copies_missing = missing.get(&pg).copied().unwrap_or(0);
             reply.insert(pg.to_string(), Scrubbed { pg, record, copies_missing });
@@ -218,7 +218,7 @@ fn scrub(
     cluster: &mut Cluster,
     pgs: &[PgId],
     depth: ScrubDepth,
-) -> Result<SortedMap<PgId, ScrubRecord>, Error> {
+) -> Result<BTreeMap<PgId, ScrubRecord>, Error> {
     wait_for_primaries(cluster, pgs)?;
 
     for pg in pgs {
@@ -226,7 +226,7 @@ fn scrub(
     }
 
     let bar = context.pg_bar("comparing copies", pgs.len() as u64);
-    let mut records = SortedMap::new();
+    let mut records = BTreeMap::new();
     cluster.watch(key::SCRUBS, |_, changes| {
         for change in changes {
             if let Change::Put(item) = change
@@ -248,10 +248,10 @@ fn scrub(
 }
 
 /// Those of these placement groups that lack complete copies, and how many.
-fn missing_copies(cluster: &mut Cluster, pgs: &[PgId]) -> Result<SortedMap<PgId, usize>, Error> {
+fn missing_copies(cluster: &mut Cluster, pgs: &[PgId]) -> Result<BTreeMap<PgId, usize>, Error> {
     let state = ClusterState::read(cluster)?;
 
-    let mut missing = SortedMap::new();
+    let mut missing = BTreeMap::new();
     for pg in pgs {
         let Some(entry) = state.view.pgs().get(pg) else { continue };
         let copies = state.missing_copies(*pg, &entry.record);
@@ -282,7 +282,7 @@ fn in_terms_of_pool(cluster: &mut Cluster, pgs: &[PgId], text: String) -> Result
 }
 
 /// What a scrub could not look at.
-fn describe_missing(missing: &SortedMap<PgId, usize>) -> String {
+fn describe_missing(missing: &BTreeMap<PgId, usize>) -> String {
     let copies = missing.values().sum::<usize>();
     let pgs = listed(&missing.keys().collect::<Vec<_>>(), "placement group", "placement groups");
     let copies = counted(copies, "copy is missing and was", "copies are missing and were");

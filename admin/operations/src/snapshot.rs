@@ -15,7 +15,6 @@ use admin_cluster::plan::Plan;
 use admin_cluster::units::{ByteSize, Lifetime, TimeOfDay};
 use admin_cluster::{Error, users};
 use clap::Args;
-use collections::{SortedMap, SortedSet};
 use meta::date::date;
 use meta::txn::edit::Edit;
 use meta::txn::snapshots::LayerError;
@@ -25,6 +24,7 @@ use placement::{Hold, Image, key};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::ImageId;
 
 /// The route of [`RollBack`] is in `admin_volumes`, which can read the master key of a store's snapshot.
@@ -105,7 +105,7 @@ impl Operation for Remove {
     fn plan(&self, cluster: &mut Cluster, _: &dyn Context) -> PlanResult<Self> {
         require(!self.snapshots.is_empty(), "remove no snapshot", "name one as IMAGE@SNAPSHOT")?;
 
-        let specs = Vec::from_iter(SortedSet::from_iter(&self.snapshots));
+        let specs = Vec::from_iter(BTreeSet::from_iter(&self.snapshots));
         let mut snapshots = Vec::new();
         for spec in &specs {
             let (_, snapshot) = cluster.snapshot(spec)?;
@@ -515,7 +515,7 @@ pub struct Retention {
 
 impl Retention {
     /// The number to keep of each period that was named, by its length in seconds.
-    pub fn periods(&self) -> Result<SortedMap<u64, u32>, Error> {
+    pub fn periods(&self) -> Result<BTreeMap<u64, u32>, Error> {
         require(self.every.is_none() || self.keep.is_some(), "use that period", "every needs keep")?;
         Ok(ScheduleRule::retention_by_period(
             [self.hourly, self.daily, self.weekly, self.monthly],

@@ -18,7 +18,6 @@ use admin_cluster::operation::{
 use admin_cluster::plan::Plan;
 use admin_cluster::units::{ByteSize, Count, Seconds, typed};
 use clap::Args;
-use collections::SortedMap;
 use meta::s3_endpoint::TenantPorts;
 use meta::txn::edit::Edit;
 use meta::txn::files::{FilesRefusal, FsChange, Port};
@@ -27,6 +26,7 @@ use placement::Image;
 use placement::files::{FsOptions, Kind, PolicyDialect};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, de};
+use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 use support_os::deadline::wall_ms;
 use wire::ImageId;
@@ -211,7 +211,7 @@ pub struct Create {
     /// Labels to give it; the flag may be repeated.
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = fields::parse_label)]
     #[serde(default, deserialize_with = "typed::pairs", skip_serializing_if = "Vec::is_empty")]
-    #[schemars(with = "SortedMap<String, String>")]
+    #[schemars(with = "BTreeMap<String, String>")]
     pub labels: Vec<(String, String)>,
 }
 

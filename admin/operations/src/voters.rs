@@ -11,11 +11,11 @@ use admin_cluster::plan::Plan;
 use admin_cluster::state::ClusterState;
 use admin_cluster::units::Wait;
 use clap::Args;
-use collections::SortedSet;
 use meta::txn::votes::{self, Roster};
 use placement::key;
 use schemars::JsonSchema;
 use serde::Deserialize;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use support_os::deadline::Deadline;
 use wire::control::{MetaRequest, VoterAddress, VoterRole, Write};
@@ -397,7 +397,7 @@ pub(crate) fn transfer_vote(cluster: &mut Cluster, node: NodeId, was_voter: bool
                 return Ok(format!("\nit has given its vote away: nodes {voters} keep the metadata"));
             }
 
-            let Some(step) = votes::next_step(&state.view, &state.roster, &SortedSet::new()) else {
+            let Some(step) = votes::next_step(&state.view, &state.roster, &BTreeSet::new()) else {
                 return Ok(still_voter_warning(&state, node));
             };
             // A step that fails is planned again in the next round.

@@ -12,13 +12,13 @@ use admin_cluster::cluster::Cluster;
 use admin_cluster::disk_status::DiskStatus;
 use admin_cluster::state::ClusterState;
 use admin_cluster::{Error, quotas};
-use collections::SortedSet;
 use full::ScanEffort;
 use meta::problems::{self, Problem, ProblemKind, Scope};
 use meta::txn::disks::slices_of;
 use meta::what_if::StopVerdict;
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::collections::BTreeSet;
 use wire::{NodeId, PgId, SliceId};
 
 /// How many slices, images or connections a list names.
@@ -102,7 +102,7 @@ struct Explainer<'a> {
     state: &'a ClusterState,
     problems: &'a [Problem],
     /// Slices that are down and that a placement group cannot do without. Giving one up loses data.
-    irreplaceable: SortedSet<SliceId>,
+    irreplaceable: BTreeSet<SliceId>,
     findings: Vec<String>,
     advice: Vec<String>,
     stop: Option<StopVerdict>,

@@ -15,7 +15,6 @@ use admin_cluster::error::{Failure, Kind};
 use admin_cluster::files::FilesStatus;
 use admin_cluster::state::ClusterState;
 use client::AdminError;
-use collections::{SortedMap, SortedSet};
 use meta::healing::SafeLevel;
 use meta::pg_tally::PgTally;
 use meta::problems::{Abridged, Assessment, Evaluation, Problem, ProblemKind, Severity, abridge};
@@ -25,6 +24,7 @@ use placement::{DrainScope, Memory, Node, PgWord, Pool, SliceStat};
 use recovery::RecoveryStatus;
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 use support_os::deadline::Deadline;
@@ -34,7 +34,7 @@ pub use meta::pg_tally::INACTIVE_GRACE;
 
 /// The placement groups that were recently seen to be active, each with the end of its grace period.
 #[derive(Default)]
-pub struct RecentlyActivePgs(SortedMap<PgId, Deadline>);
+pub struct RecentlyActivePgs(BTreeMap<PgId, Deadline>);
 
 /// The overall health of the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, JsonSchema)]
@@ -215,7 +215,7 @@ pub struct PgSummary {
     /// The number of object copies that are still to be recovered.
     pub missing: u64,
     /// The number of PGs in each state, such as `active+clean`.
-    pub by_state: SortedMap<String, u32>,
+    pub by_state: BTreeMap<String, u32>,
 }
 
 impl PgSummary {
@@ -295,7 +295,7 @@ impl ClusterStatus {
         }
 
         let id = cluster.id()?;
-        let mut recently_active = SortedSet::new();
+        let mut recently_active = BTreeSet::new();
         let state = cluster.wait_until(grace, |cluster, timed_out| {
             let state = ClusterState::for_status(cluster)?;
             recently_active.extend(active_pgs(&state));
@@ -342,7 +342,7 @@ impl ClusterStatus {
         Ok(Self { name: cluster.name()?, ..Self::new(id, &state, &recently_active) })
     }
 
-    fn new(cluster: ClusterId, state: &ClusterState, recently_active: &SortedSet<PgId>) -> Self {
+    fn new(cluster: ClusterId, state: &ClusterState, recently_active: &BTreeSet<PgId>) -> Self {
         Self::assessed(cluster, state, Evaluation::run(&state.facts(), &|pg| recently_active.contains(&pg)))
     }
 

@@ -3,10 +3,10 @@
 use admin_cluster::Error;
 use admin_cluster::cluster::Cluster;
 use admin_cluster::scrape::{self, PageClient, PageError};
-use collections::SortedMap;
 use placement::{Node, key};
 use reactor::backend::{CoreStats, Link};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -129,7 +129,7 @@ impl NodeLinks {
     fn new(
         node: &Node,
         page: Result<Vec<LinkRow>, PageError>,
-        listeners: &SortedMap<SocketAddr, NodeId>,
+        listeners: &BTreeMap<SocketAddr, NodeId>,
     ) -> Self {
         let needs_token = matches!(page, Err(PageError::NeedsToken(_)));
 
@@ -150,7 +150,7 @@ impl NodeLinks {
     }
 
     /// The remote hosts to which large packets are lost, each with the local MTU.
-    fn black_holes(&self) -> SortedMap<IpAddr, u32> {
+    fn black_holes(&self) -> BTreeMap<IpAddr, u32> {
         self.links.iter().filter_map(|link| Some((link.row.peer.ip(), link.row.black_hole_mtu?))).collect()
     }
 
@@ -188,8 +188,8 @@ pub fn read(cluster: &mut Cluster, only: Option<NodeId>) -> Result<Vec<NodeLinks
 }
 
 /// Maps each data and control address to the node that listens there.
-fn listeners(nodes: &[Node]) -> SortedMap<SocketAddr, NodeId> {
-    let mut listeners = SortedMap::new();
+fn listeners(nodes: &[Node]) -> BTreeMap<SocketAddr, NodeId> {
+    let mut listeners = BTreeMap::new();
     for node in nodes {
         for address in node.data_addresses().chain([&node.control]) {
             listeners.insert(*address, node.id);
@@ -227,7 +227,7 @@ struct Initiator {
 
 /// Completes each incoming connection from the outgoing one that has the same two addresses.
 fn resolve_incoming(nodes: &mut [NodeLinks]) {
-    let mut initiators = SortedMap::new();
+    let mut initiators = BTreeMap::new();
     for node in nodes.iter() {
         for ResolvedLink { row, .. } in &node.links {
             if row.outgoing

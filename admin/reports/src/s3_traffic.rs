@@ -2,13 +2,13 @@
 
 use admin_cluster::cluster::{Cluster, decode};
 use admin_cluster::{Error, quotas};
-use collections::{SortedMap, SortedSet};
 use meta::s3_traffic::{S3_TRAFFIC, S3Traffic, TrafficRecord, UpdateNumber, traffic_key};
 use meta::txn::put;
 use meta::usage::UsageReport;
 use placement::tenants::{SUSPENDED, TENANTS, mark_of, suspension_of};
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Compare, MetaReply, Write};
 use wire::{Revision, SessionId};
 
@@ -69,7 +69,7 @@ pub fn read(cluster: &mut Cluster, prefix: &str) -> Result<Vec<TenantTraffic>, E
 
 /// Deletes the records of former tenants whose names are open again.
 fn remove_orphans(cluster: &mut Cluster) -> Result<(), Error> {
-    let mut names_below = |prefix: &str| -> Result<SortedSet<String>, Error> {
+    let mut names_below = |prefix: &str| -> Result<BTreeSet<String>, Error> {
         let items = cluster.range(prefix)?;
         Ok(items.iter().filter_map(|item| item.key.strip_prefix(prefix)).map(str::to_owned).collect())
     };
@@ -121,14 +121,14 @@ impl Pending {
 /// Adds one service's amounts to the records, each of them once.
 pub struct TrafficWriter {
     session: SessionId,
-    pending: SortedMap<String, Pending>,
+    pending: BTreeMap<String, Pending>,
     /// A record has been created since orphans were removed. Only that makes the records more.
     has_created: bool,
 }
 
 impl TrafficWriter {
     pub fn new(session: SessionId) -> Self {
-        Self { session, pending: SortedMap::new(), has_created: false }
+        Self { session, pending: BTreeMap::new(), has_created: false }
     }
 
     pub fn add(&mut self, tenant: String, traffic: S3Traffic) {

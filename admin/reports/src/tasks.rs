@@ -6,7 +6,6 @@ use admin_cluster::cluster::{Cluster, decode};
 use admin_cluster::family::{Progress, name_of};
 use admin_cluster::state::{ClusterState, describe_forecast};
 use admin_cluster::units::ByteSize;
-use collections::{SortedMap, SortedSet};
 use meta::drains::left_on_node;
 use meta::problems::{Evaluation, JobBlocker, wait_of};
 use meta::txn::disks::is_retired;
@@ -16,6 +15,7 @@ use placement::trouble::Job;
 use placement::{DrainScope, Image, ImageState, NewDisk, PgWord, ScrubRecord, key};
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::ImageId;
 
 /// Work that the cluster does in the background.
@@ -273,7 +273,7 @@ impl TaskCollector<'_> {
         let state = self.state;
 
         // The nodes compact in parallel, and the slowest of them gives an image's progress.
-        let mut lowest_offsets = SortedMap::new();
+        let mut lowest_offsets = BTreeMap::new();
         for report in state.keys.all::<Seen>(layers::SEEN)? {
             for (image, offset) in report.compacting {
                 let lowest = lowest_offsets.entry(image).or_insert(offset);
@@ -314,7 +314,7 @@ fn compaction_blocker(state: &ClusterState, image: ImageId) -> Option<String> {
     let scheme = pool.scheme();
     let full = view.full();
 
-    let mut reasons = SortedSet::new();
+    let mut reasons = BTreeSet::new();
     for (pg, record) in state.pg_records().filter(|(pg, _)| pg.pool == pool.id) {
         let complete = record.in_sync.iter().copied().filter(|slice| view.serves(*slice));
         if !state.pg_is(pg, record, PgWord::Active) {

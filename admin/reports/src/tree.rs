@@ -2,12 +2,12 @@
 
 use admin_cluster::disk_status::DiskStatus;
 use admin_cluster::state::ClusterState;
-use collections::SortedMap;
 use meta::drains::left_on_node;
 use placement::Node;
 use placement::layout::Level;
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use wire::{DiskUuid, NodeId};
 
 /// A site, room, rack, host or disk, with totals over all the disks in it.
@@ -93,7 +93,7 @@ fn group_nodes(state: &ClusterState, disks: &[DiskStatus], nodes: &[&Node], leve
         return nodes.iter().map(|node| Branch::for_host(state, disks, node)).collect();
     };
 
-    let mut nodes_by_label: SortedMap<&String, Vec<&Node>> = SortedMap::new();
+    let mut nodes_by_label: BTreeMap<&String, Vec<&Node>> = BTreeMap::new();
     let mut unlabelled = Vec::new();
     for &node in nodes {
         match state.view.layout.nodes.get(&node.id).and_then(|location| location.get(level)) {

@@ -10,13 +10,13 @@ use admin_cluster::cluster::Cluster;
 use admin_cluster::family::{CloneDepth, CloneGraph};
 use admin_cluster::units::{Seconds, disk_size};
 use client::Space;
-use collections::{SortedMap, SortedSet};
 use meta::txn::some_of;
 use placement::layers::{self, ALL_IMAGES, ImageOptions};
 use placement::{Image, ImageState, Pool};
 use scanner::SpaceScanner;
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::layers::Question;
 use wire::{ImageId, PoolId};
 
@@ -130,7 +130,7 @@ fn provisioned_bytes(disk_bytes: u64, options: Option<&ImageOptions>, used_bytes
 /// Counts the space of all images in these pools that the caller's key may see.
 pub fn count(
     cluster: &mut Cluster,
-    pools: &SortedSet<PoolId>,
+    pools: &BTreeSet<PoolId>,
     timeout: Seconds,
 ) -> Result<Vec<SpaceUsage>, Error> {
     let graph = CloneGraph::read(cluster)?;
@@ -138,7 +138,7 @@ pub fn count(
     let Some(any_image) = graph.images.values().next() else { return Ok(Vec::new()) };
 
     let options: Vec<ImageOptions> = cluster.list(layers::OPTIONS)?;
-    let options_by_image: SortedMap<ImageId, ImageOptions> =
+    let options_by_image: BTreeMap<ImageId, ImageOptions> =
         options.into_iter().map(|options| (options.image, options)).collect();
     let scanner = SpaceScanner::start(cluster, any_image, pools, timeout)?;
 
@@ -204,9 +204,9 @@ fn scan_whole_pool(
     scanner: &SpaceScanner,
     graph: &CloneGraph,
     pool: PoolId,
-    listed: &SortedSet<PoolId>,
-) -> Result<SortedMap<ImageId, Space>, Error> {
-    let mut spaces = SortedMap::from_iter(scanner.scan(cluster, pool, ALL_IMAGES, Question::Space)?.spaces());
+    listed: &BTreeSet<PoolId>,
+) -> Result<BTreeMap<ImageId, Space>, Error> {
+    let mut spaces = BTreeMap::from_iter(scanner.scan(cluster, pool, ALL_IMAGES, Question::Space)?.spaces());
 
     // The scan does not find images that have no data.
     for image in graph.images.values().filter(|image| image.pool == pool) {
@@ -216,7 +216,7 @@ fn scan_whole_pool(
     let existing = graph.images.values().map(|image| (image.id, image.pools()));
     let layered = graph.layers.values().map(|layers| (layers.image, layers.pools()));
     for (image, pools) in
-        SortedMap::from_iter(existing.chain(layered).filter(|(_, pools)| pools.names.is_some()))
+        BTreeMap::from_iter(existing.chain(layered).filter(|(_, pools)| pools.names.is_some()))
     {
         if pools.data == pool {
             spaces.insert(image, scanner.scan(cluster, pool, image, Question::Space)?.space());
@@ -233,12 +233,12 @@ fn scan_each_image(
     scanner: &SpaceScanner,
     graph: &CloneGraph,
     pool: PoolId,
-) -> Result<SortedMap<ImageId, Space>, Error> {
+) -> Result<BTreeMap<ImageId, Space>, Error> {
     let existing = graph.images.values().filter(|image| image.pool == pool).map(|image| image.id);
     let layered = graph.layers.values().filter(|layers| layers.pool == pool).map(|layers| layers.image);
-    let images: SortedSet<ImageId> = existing.chain(layered).collect();
+    let images: BTreeSet<ImageId> = existing.chain(layered).collect();
 
-    let mut spaces = SortedMap::new();
+    let mut spaces = BTreeMap::new();
     for image in images {
         spaces.insert(image, scanner.scan(cluster, pool, image, Question::Space)?.space());
     }

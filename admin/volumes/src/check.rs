@@ -18,7 +18,6 @@ use admin_cluster::units::ByteSize;
 use admin_cluster::{Error, Failure as _};
 use clap::Args;
 use client::OpenMode;
-use collections::SortedSet;
 use files_gateway::Findings;
 use meta::note::{Note, NoteAction};
 use meta::problems::{bad_data_digest, may_heal};
@@ -34,6 +33,7 @@ use placement::losses::{VOLUME_LOSSES, VolumeVerdict};
 use placement::{Image, key};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use support_os::Stop;
 use wire::{HoldNumber, ImageId};
 
@@ -520,7 +520,7 @@ impl VolumeCheck {
                 files_gateway::check(&config, spec, &mut |_| std::mem::take(&mut stale), is_cancelled)
                     .map_err(|error| gateway_error(&what, error))?;
 
-            let damaged: SortedSet<&String> = findings.damaged.iter().map(|file| &file.name).collect();
+            let damaged: BTreeSet<&String> = findings.damaged.iter().map(|file| &file.name).collect();
             possibly_stale.extend(
                 owners.damaged.into_iter().map(|file| file.name).filter(|name| !damaged.contains(name)),
             );

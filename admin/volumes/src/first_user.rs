@@ -10,15 +10,15 @@ use admin_cluster::files::StoreDetails;
 use admin_cluster::operation::{ApplyResult, Operation, Outcome, PlanResult, Planned, RequiredRole};
 use admin_cluster::words::START_SERVE;
 use admin_operations::stores::{self, NewStore};
-use collections::SortedSet;
 use serde::Serialize;
+use std::collections::BTreeSet;
 
 /// Creates a store, an access key for a user, and buckets of that user. The API has a route for each step instead.
 #[derive(Debug)]
 pub struct CreateWithUser {
     pub store: stores::Create,
     pub user: String,
-    pub buckets: SortedSet<String>,
+    pub buckets: BTreeSet<String>,
 }
 
 /// The new store, and what a client needs for it.

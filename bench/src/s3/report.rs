@@ -5,13 +5,13 @@ use super::servers::System;
 use super::{IMAGE, LIST, MEMORY, PAGES, Run};
 use admin_cluster::Error;
 use cli_output::{self as output, Table};
-use collections::SortedMap;
 use serde_json::{Map, json};
+use std::collections::BTreeMap;
 
 /// A scene counts as cold if at least this part of its bytes came from the disk. On a tmpfs none do.
 const COLD_PART_MIN: f64 = 0.9;
 
-pub type Medians = SortedMap<(&'static str, System), Run>;
+pub type Medians = BTreeMap<(&'static str, System), Run>;
 
 #[derive(Clone, Copy)]
 enum Bound {

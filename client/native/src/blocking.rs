@@ -9,10 +9,9 @@ use client::{
     AdminDone, AdminError, AdminTicket, ImageHandle, ImageInfo, IoError, MAX_IO_BYTES, Op, OpenMode, Options,
     SubmitError,
 };
-use collections::SortedMap;
 use reactor::IoBuf;
 use reactor::backend::{CoreError, HostThread, Poster};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::ptr::NonNull;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -319,10 +318,10 @@ struct Worker {
     client: Client,
     /// Operations that the client had no room for, oldest first.
     backlog: VecDeque<(ImageHandle, Op, Waiting)>,
-    waiting: SortedMap<u64, Waiting>,
+    waiting: BTreeMap<u64, Waiting>,
     next_user: u64,
-    opens: SortedMap<AdminTicket, Sender<Result<ImageHandle, AdminError>>>,
-    metas: SortedMap<AdminTicket, Sender<Result<MetaReply, AdminError>>>,
+    opens: BTreeMap<AdminTicket, Sender<Result<ImageHandle, AdminError>>>,
+    metas: BTreeMap<AdminTicket, Sender<Result<MetaReply, AdminError>>>,
     watch: Option<(AdminTicket, Sender<News>)>,
     commands: Commands,
 }
@@ -338,10 +337,10 @@ impl Worker {
         Self {
             client,
             backlog: VecDeque::new(),
-            waiting: SortedMap::new(),
+            waiting: BTreeMap::new(),
             next_user: 0,
-            opens: SortedMap::new(),
-            metas: SortedMap::new(),
+            opens: BTreeMap::new(),
+            metas: BTreeMap::new(),
             watch: None,
             commands,
         }

@@ -1,7 +1,7 @@
 //! The control addresses among which a client chooses: first those that it was given, then those of the live nodes in its map.
 
-use collections::SortedSet;
 use reactor::session::{Rank, VoterChooser};
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::SocketAddr;
 
@@ -15,7 +15,7 @@ pub(super) struct ControlAddresses {
     given: Vec<SocketAddr>,
     source: Option<AddressSource>,
     learned: Vec<SocketAddr>,
-    avoided: SortedSet<SocketAddr>,
+    avoided: BTreeSet<SocketAddr>,
     /// Decides the order of the learned addresses.
     seed: u64,
 }
@@ -68,7 +68,7 @@ impl ControlAddresses {
         &self.given
     }
 
-    pub(super) fn distinct(&self) -> SortedSet<SocketAddr> {
+    pub(super) fn distinct(&self) -> BTreeSet<SocketAddr> {
         self.chooser.candidates().iter().map(|(addr, _)| *addr).collect()
     }
 

@@ -8,8 +8,8 @@
 
 use super::addresses::ControlAddresses;
 use crate::error::AdminError;
-use collections::SortedMap;
 use reactor::{Backoff, Mono};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 /// How long a node is used that has named no group, as one does not in its first moment. Then the client connects again.
@@ -19,7 +19,7 @@ const RECHECK: Backoff = Backoff { min_ms: 2_000, max_ms: 60_000 };
 #[derive(Default)]
 pub(super) struct Membership {
     /// The known addresses that have led to another group or cluster.
-    foreign: SortedMap<SocketAddr, AdminError>,
+    foreign: BTreeMap<SocketAddr, AdminError>,
     /// One of them belongs to a group that has replaced the client's.
     has_successor: bool,
     /// Connections that have ended since then, or since they became the majority.

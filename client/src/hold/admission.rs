@@ -15,9 +15,9 @@ use super::records::{HoldRecords, put};
 use super::stored_admission::{HasEnded, Stage};
 use crate::context::ClientContext;
 use crate::control::{CallId, CallResult};
-use collections::SortedMap;
 use placement::{Successor, key};
 use reactor::{Env, Mono};
+use std::collections::BTreeMap;
 use wire::control::{Compare, MetaReply, MetaRequest};
 use wire::{ImageId, Revision};
 
@@ -56,7 +56,7 @@ struct UsedAdmission {
 
 /// Keeps the records of the admissions that this client uses in step with its successors.
 #[derive(Default)]
-pub(super) struct UsedAdmissions(SortedMap<ImageId, UsedAdmission>);
+pub(super) struct UsedAdmissions(BTreeMap<ImageId, UsedAdmission>);
 
 impl UsedAdmissions {
     pub(super) fn has_calls(&self) -> bool {

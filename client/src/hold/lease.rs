@@ -8,9 +8,9 @@ use crate::context::ClientContext;
 use crate::control::{CallId, CallResult};
 use crate::image::{OpenImage, OpenImages};
 use crate::options::OpenMode;
-use collections::SortedMap;
 use reactor::session::{LeaseGrant, LeaseHolder, LeaseTerms, Renewal, RenewalTicket, usable_ms};
 use reactor::{Env, Mono, OUTAGE_LOG};
+use std::collections::BTreeMap;
 use wire::control::{MetaReply, MetaRequest};
 use wire::{ImageId, SessionId};
 
@@ -35,7 +35,7 @@ enum LeaseCall {
 
 pub(super) struct HoldLease {
     holder: LeaseHolder,
-    calls: SortedMap<CallId, LeaseCall>,
+    calls: BTreeMap<CallId, LeaseCall>,
 }
 
 fn terms_for(images: &OpenImages) -> LeaseTerms {
@@ -61,7 +61,7 @@ pub(crate) fn is_volume_at_risk(images: &OpenImages, now: Mono) -> bool {
 impl HoldLease {
     pub(super) fn new(session: SessionId) -> Self {
         let terms = LeaseTerms { ttl_ms: LEASE_MS, renew_ms: LEASE_MS / RENEWALS_PER_LEASE };
-        Self { holder: LeaseHolder::new(session.0, terms), calls: SortedMap::new() }
+        Self { holder: LeaseHolder::new(session.0, terms), calls: BTreeMap::new() }
     }
 
     /// The request that creates or renews the lease, on the terms that the open images need.

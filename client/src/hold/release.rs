@@ -11,19 +11,19 @@ use crate::control::{CallId, CallResult};
 use crate::fence::{HoldGrant, HoldState};
 use crate::image::UnusedHold;
 use crate::stored_hold::StoredHold;
-use collections::{SortedMap, SortedSet};
 use placement::key;
 use reactor::Env;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::ImageId;
 use wire::control::{MetaReply, MetaRequest};
 
 #[derive(Default)]
 pub(super) struct Releases {
-    in_flight: SortedMap<CallId, ImageId>,
+    in_flight: BTreeMap<CallId, ImageId>,
     /// Images whose holds may be stray.
-    suspects: SortedSet<ImageId>,
+    suspects: BTreeSet<ImageId>,
     /// Reads of the suspects' records.
-    inquiries: SortedMap<CallId, ImageId>,
+    inquiries: BTreeMap<CallId, ImageId>,
 }
 
 /// Whether a handle may have the image's hold, or be acquiring it.

@@ -12,8 +12,8 @@ use crate::context::ClientContext;
 use crate::control::{CallId, CallResult};
 use crate::fence::HoldGrant;
 use crate::image::OpenImage;
-use collections::SortedMap;
 use reactor::{Env, Mono};
+use std::collections::BTreeMap;
 use wire::{ImageId, Revision};
 
 /// A claim's wait for a reservation. A destination that is silent for a whole lease counts as dead, as a holder does.
@@ -36,8 +36,8 @@ impl ReservationWait {
 #[derive(Default)]
 pub(super) struct Reservations {
     /// The images that this client may have reserved, each with the revision of its hold.
-    made: SortedMap<ImageId, Revision>,
-    cancellations: SortedMap<CallId, (ImageId, Revision)>,
+    made: BTreeMap<ImageId, Revision>,
+    cancellations: BTreeMap<CallId, (ImageId, Revision)>,
 }
 
 /// The holds of this client's successors that have no sign of life.

@@ -18,11 +18,10 @@ use crate::index::{OpIndex, PartIndex};
 use crate::parent_read::{Leg, ParentRead};
 use crate::part::{IoKind, Part, PartState, Piece};
 use crate::slab::Slab;
-use collections::SortedMap;
 use placement::PG_STRIPE_OBJECTS;
 use reactor::Frame;
 use reactor::invariant::OrBug;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use wire::layers::Referral;
 use wire::stripe_query::FLAG_STRIPE_QUERY;
 use wire::{Header, Layer, OBJECT_BLOCKS, Status};
@@ -41,7 +40,7 @@ pub(super) fn reframe_probe(frame: &mut Frame, probe: &Part, parent_read: &Paren
 /// Makes the parts ready that still wait for a probe.
 #[cold]
 pub(super) fn release_waiters(
-    probes: &mut SortedMap<PartIndex, Vec<PartIndex>>,
+    probes: &mut BTreeMap<PartIndex, Vec<PartIndex>>,
     probe: PartIndex,
     parts: &mut Slab<Part>,
     ready: &mut VecDeque<PartIndex>,
@@ -75,7 +74,7 @@ impl Io {
         let own_count = self.ready.iter().rev().take_while(is_own).count();
         let own = self.ready.split_off(self.ready.len() - own_count);
 
-        let mut by_stripe: SortedMap<u64, Vec<PartIndex>> = SortedMap::new();
+        let mut by_stripe: BTreeMap<u64, Vec<PartIndex>> = BTreeMap::new();
         for index in own {
             let Some(part) = self.parts.get(index).or_bug() else { continue };
             // A fraction of a block is zeroed by a write.

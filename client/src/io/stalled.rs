@@ -3,9 +3,9 @@
 use super::Io;
 use crate::part::{IoKind, OpState, Part, PartState};
 use crate::stall_timer::StallTimer;
-use collections::SortedMap;
 use placement::stalls::{Blocker, StalledRequests};
 use reactor::Mono;
+use std::collections::BTreeMap;
 
 /// A node counts as unreachable after this many connections without an answer, even if the present one has come about. That
 /// happens on a path that loses only large packets.
@@ -20,7 +20,7 @@ impl Io {
         let old_ops = || self.ops.iter().filter(move |(_, op)| op.accepted < last_sample);
 
         // An image's limits hold operations back on purpose, and with them later ones that have no limit, such as flushes.
-        let mut throttled_from = SortedMap::new();
+        let mut throttled_from = BTreeMap::new();
         for (_, op) in old_ops().filter(|(_, op)| op.not_before > last_sample) {
             keep_least(&mut throttled_from, op.image, op.accepted);
         }
@@ -40,8 +40,8 @@ impl Io {
 
 /// Finds the blockers of the stalled operations.
 fn attribute(io: &Io, timer: &StallTimer, now: Mono) -> Vec<StalledRequests> {
-    let mut of_ops = SortedMap::new();
-    let mut of_images = SortedMap::new();
+    let mut of_ops = BTreeMap::new();
+    let mut of_images = BTreeMap::new();
     for (_, part) in io.parts.iter() {
         if let Some(op) = io.ops.get(part.op)
             && let Some(blocker) = blocker_of(io, op, part, now)
@@ -63,7 +63,7 @@ fn attribute(io: &Io, timer: &StallTimer, now: Mono) -> Vec<StalledRequests> {
     timer.stalled().filter_map(entry).collect()
 }
 
-fn keep_least<V: Ord + Copy>(map: &mut SortedMap<u32, V>, key: u32, value: V) {
+fn keep_least<V: Ord + Copy>(map: &mut BTreeMap<u32, V>, key: u32, value: V) {
     map.entry(key).and_modify(|least| *least = value.min(*least)).or_insert(value);
 }
 

@@ -4,8 +4,8 @@ use super::Io;
 use crate::map::{ClusterMap, Endpoint};
 use crate::part::{Part, PartState};
 use crate::peer::{OVERDUE_MS, PeerWait, SLOW_MS};
-use collections::SortedSet;
 use reactor::{ConnId, Env};
+use std::collections::BTreeSet;
 use wire::NodeId;
 
 impl Io {
@@ -30,7 +30,7 @@ impl Io {
 
     /// Has these nodes asked only as primaries. If one is silent, the parts that another node could answer are taken back from it,
     /// which takes the end of their connection.
-    pub(crate) fn avoid(&mut self, env: &mut dyn Env, map: &ClusterMap, nodes: &SortedSet<NodeId>) {
+    pub(crate) fn avoid(&mut self, env: &mut dyn Env, map: &ClusterMap, nodes: &BTreeSet<NodeId>) {
         for (index, peer) in self.peers.iter_mut() {
             peer.is_avoided = nodes.contains(&peer.node());
 

@@ -1,9 +1,9 @@
 //! The classes of disks, which keep reads from copies that are slower than their primary.
 
 use super::records::update;
-use collections::SortedMap;
 use placement::Node;
 use placement::layout::{self, HARD_DISK_CLASS, Layout};
+use std::collections::BTreeMap;
 use wire::control::KeyValue;
 use wire::{DiskUuid, PoolId, SliceId};
 
@@ -11,7 +11,7 @@ use wire::{DiskUuid, PoolId, SliceId};
 #[derive(Default)]
 pub(super) struct DiskClasses {
     layout: Layout,
-    disks: SortedMap<SliceId, DiskUuid>,
+    disks: BTreeMap<SliceId, DiskUuid>,
 }
 
 impl DiskClasses {

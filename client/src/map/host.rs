@@ -1,7 +1,7 @@
 //! Which nodes run on the client's own machine.
 
-use collections::SortedSet;
 use placement::Node;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use wire::NodeId;
 
@@ -24,7 +24,7 @@ impl Host {
     }
 
     /// The nodes that run on it.
-    pub(crate) fn local_nodes<'a>(&self, nodes: impl Iterator<Item = &'a Node> + Clone) -> SortedSet<NodeId> {
+    pub(crate) fn local_nodes<'a>(&self, nodes: impl Iterator<Item = &'a Node> + Clone) -> BTreeSet<NodeId> {
         let is_named = |node: &Node| !self.name.is_empty() && node.host.eq_ignore_ascii_case(&self.name);
         let listens =
             |node: &Node| self.has_address.zip(node.cores.first()).is_some_and(|(has, addr)| has(addr.ip()));

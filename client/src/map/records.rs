@@ -1,14 +1,14 @@
 //! Keeps a table of parsed records in step with their keys.
 
-use collections::SortedMap;
 use placement::FromJson;
+use std::collections::BTreeMap;
 use wire::Revision;
 use wire::control::KeyValue;
 
 /// Applies a key's new value, or without one its deletion. A value that cannot be parsed changes nothing: a newer cluster may write
 /// what this client does not know.
 pub(super) fn update<K: Ord, T: FromJson, V>(
-    table: &mut SortedMap<K, V>,
+    table: &mut BTreeMap<K, V>,
     key: K,
     item: Option<&KeyValue>,
     entry_of: impl FnOnce(T, Revision) -> V,

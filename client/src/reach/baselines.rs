@@ -1,8 +1,8 @@
 //! The lowest round-trip time that a new connection to each node has had. A node may be far away by design, so a path is late only
 //! in comparison with that.
 
-use collections::SortedMap;
 use reactor::{ConnId, Env};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 const NS_PER_US: u64 = 1_000;
@@ -11,7 +11,7 @@ const HOSTS_MAX: usize = 4_096;
 
 /// In microseconds. They outlast a node's restart, which must not turn a fault into distance.
 #[derive(Default)]
-pub(crate) struct Baselines(SortedMap<IpAddr, u32>);
+pub(crate) struct Baselines(BTreeMap<IpAddr, u32>);
 
 impl Baselines {
     pub(crate) fn on_connected(&mut self, env: &dyn Env, conn: ConnId, ip: IpAddr) {

@@ -1,9 +1,9 @@
 //! How long a miss lasts. Each time that the same one comes back, that is twice as long.
 
 use super::path::ProbedPath;
-use collections::SortedMap;
 use placement::stalls::{Miss, MissTarget};
 use reactor::Backoff;
+use std::collections::BTreeMap;
 
 /// How long probes have to be good.
 const PROBATION: Backoff = Backoff { min_ms: 5_000, max_ms: 80_000 };
@@ -21,7 +21,7 @@ struct MissRecord {
 }
 
 #[derive(Default)]
-pub(super) struct Misses(SortedMap<MissTarget, MissRecord>);
+pub(super) struct Misses(BTreeMap<MissTarget, MissRecord>);
 
 impl Misses {
     pub(super) fn active(&self) -> impl Iterator<Item = &Miss> {

@@ -1,7 +1,7 @@
 //! A cluster as its clients see it: what it answers to which frame. No time, no network.
 
-use collections::{SortedMap, SortedSet};
 use placement::{Image, Live, Node, PgRecord, Pool, Slice, key, pg_of};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::control::{Change, Compare, ControlMsg, Hello, KeyValue, MetaReply, MetaRequest, Role, Write};
 use wire::layers::Referral;
@@ -76,14 +76,14 @@ pub struct FakeCluster {
     pub id: ClusterId,
     pub nodes: Vec<FakeNode>,
     pub image: Image,
-    keys: SortedMap<String, (String, Revision)>,
+    keys: BTreeMap<String, (String, Revision)>,
     pub revision: Revision,
     /// Frames pushed to subscribers by changes.
     pub pushed: Vec<(u64, Packet)>,
-    subscriptions: SortedMap<u64, Vec<String>>,
-    greeted: SortedMap<u64, Greeted>,
-    newest: SortedMap<(SocketAddr, SessionId), u64>,
-    pub blocks: SortedMap<(ImageId, u64), Vec<u8>>,
+    subscriptions: BTreeMap<u64, Vec<String>>,
+    greeted: BTreeMap<u64, Greeted>,
+    newest: BTreeMap<(SocketAddr, SessionId), u64>,
+    pub blocks: BTreeMap<(ImageId, u64), Vec<u8>>,
     /// Data requests that were performed, in order.
     pub performed: Vec<Header>,
     pub misdeeds: Vec<Misdeed>,
@@ -93,7 +93,7 @@ pub struct FakeCluster {
     /// Control requests the metadata store answers with this instead.
     pub meta_misdeeds: Vec<Status>,
     /// The metadata group that is named at these addresses.
-    pub groups: SortedMap<SocketAddr, Option<wire::GroupId>>,
+    pub groups: BTreeMap<SocketAddr, Option<wire::GroupId>>,
     /// The group that those succeed. Clients of any other are refused.
     pub predecessor: Option<wire::GroupId>,
     pub refuse_hello: Option<Status>,
@@ -108,14 +108,14 @@ pub struct FakeCluster {
     pub lacks_quorum: bool,
     /// Large packets to the client are lost: a snapshot does not arrive, and neither does what follows it on its connection.
     pub loses_snapshots: bool,
-    stuck: SortedSet<u64>,
+    stuck: BTreeSet<u64>,
     /// How many renewals have arrived.
     pub renewals: usize,
     /// Somebody else writes this key just before the next transaction.
     pub before_next_txn: Option<(String, serde_json::Value)>,
     code: Option<Code>,
     /// Changes of each object, by its index.
-    pub versions: SortedMap<u64, u64>,
+    pub versions: BTreeMap<u64, u64>,
     /// What `disk` has not written, it inherits from this image's snapshot.
     pub parent: Option<ImageId>,
     /// Stripe queries are answered with `Invalid`.
@@ -167,19 +167,19 @@ impl FakeCluster {
             id: ClusterId(0xc1),
             nodes: addrs.iter().enumerate().map(node).collect(),
             image: image.clone(),
-            keys: SortedMap::new(),
+            keys: BTreeMap::new(),
             revision: Revision(10),
             pushed: Vec::new(),
             miss_reports: Vec::new(),
             stall_reports: Vec::new(),
-            subscriptions: SortedMap::new(),
-            greeted: SortedMap::new(),
-            newest: SortedMap::new(),
-            blocks: SortedMap::new(),
+            subscriptions: BTreeMap::new(),
+            greeted: BTreeMap::new(),
+            newest: BTreeMap::new(),
+            blocks: BTreeMap::new(),
             performed: Vec::new(),
             misdeeds: Vec::new(),
             meta_misdeeds: Vec::new(),
-            groups: SortedMap::new(),
+            groups: BTreeMap::new(),
             predecessor: None,
             refuse_hello: None,
             close_after_refusal: None,
@@ -187,11 +187,11 @@ impl FakeCluster {
             deaf: None,
             lacks_quorum: false,
             loses_snapshots: false,
-            stuck: SortedSet::new(),
+            stuck: BTreeSet::new(),
             renewals: 0,
             before_next_txn: None,
             code: None,
-            versions: SortedMap::new(),
+            versions: BTreeMap::new(),
             parent: None,
             refuses_probes: false,
         };

@@ -4,8 +4,8 @@
 use crate::cluster::{Misdeed, PGS};
 use crate::world::{NODES, World, empty, filled, sound_tags, tags};
 use client::{ImageHandle, Op, Options, SubmitError, Ticket};
-use collections::{SortedMap, SortedSet};
 use reactor::IoBuf;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ptr::NonNull;
 use wire::{BLOCK_BYTES, OBJECT_BLOCKS, Status};
 
@@ -24,10 +24,10 @@ struct Run {
     /// What each block says after everything submitted so far.
     model: Vec<u64>,
     next_tag: u64,
-    reads: SortedMap<Ticket, Reading>,
-    changes: SortedSet<Ticket>,
+    reads: BTreeMap<Ticket, Reading>,
+    changes: BTreeSet<Ticket>,
     /// Changes each flush has to wait for.
-    flushes: SortedMap<Ticket, SortedSet<Ticket>>,
+    flushes: BTreeMap<Ticket, BTreeSet<Ticket>>,
     outstanding: usize,
 }
 
@@ -39,9 +39,9 @@ impl Run {
             image,
             model: vec![0; BLOCKS as usize],
             next_tag: 1,
-            reads: SortedMap::new(),
-            changes: SortedSet::new(),
-            flushes: SortedMap::new(),
+            reads: BTreeMap::new(),
+            changes: BTreeSet::new(),
+            flushes: BTreeMap::new(),
             outstanding: 0,
         }
     }

@@ -5,10 +5,9 @@ use crate::cluster::{FakeCluster, Packet};
 use client::{
     AdminDone, AdminTicket, ClientCore, ImageHandle, IoDone, Op, OpenMode, Options, SubmitError, Ticket,
 };
-use collections::SortedMap;
 use reactor::*;
 use sim_env::scripted::{Backlog, Call, ScriptedEnv};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 
 /// More calls than the client makes between two steps, so that recording them allocates nothing.
@@ -31,7 +30,7 @@ pub struct Pipe {
     fresh: bool,
     /// To be told to the client.
     closing: Option<CloseReason>,
-    expected: SortedMap<u64, IoBuf>,
+    expected: BTreeMap<u64, IoBuf>,
 }
 
 pub struct World {
@@ -39,7 +38,7 @@ pub struct World {
     /// Its calls take effect in `take_calls`, with which every change of the world begins.
     pub env: ScriptedEnv,
     timers: Vec<(Mono, Token)>,
-    pipes: SortedMap<u64, Pipe>,
+    pipes: BTreeMap<u64, Pipe>,
     /// The transport uses what `expect` offers.
     pub deliver_in_place: bool,
     /// Payloads that were sent from the caller's own memory.
@@ -72,7 +71,7 @@ impl World {
             client: ClientCore::new(control, options),
             env: ScriptedEnv::new(seed, Arena::new(64 << 20).unwrap()),
             timers: Vec::new(),
-            pipes: SortedMap::new(),
+            pipes: BTreeMap::new(),
             deliver_in_place: true,
             sent_in_place: 0,
             dialled: Vec::new(),
@@ -191,7 +190,7 @@ impl World {
             open: true,
             fresh: true,
             closing: None,
-            expected: SortedMap::new(),
+            expected: BTreeMap::new(),
         };
         self.pipes.insert(conn.0, pipe);
     }
@@ -239,7 +238,7 @@ impl World {
         self.cluster.kill(node);
     }
 
-    fn current_pipes(&self) -> &SortedMap<u64, Pipe> {
+    fn current_pipes(&self) -> &BTreeMap<u64, Pipe> {
         assert!(self.env.calls.is_empty(), "these calls have not taken effect: {:?}", self.env.calls);
         &self.pipes
     }

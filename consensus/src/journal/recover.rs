@@ -7,10 +7,10 @@
 use super::blocks::{HardState, LogBlockHeader, LogRecord, SnapshotHeader};
 use crate::error::MetaError;
 use crate::machine::image::{Decoder, StateImage};
-use collections::SortedMap;
+use std::collections::BTreeMap;
 
 /// The valid log blocks by their numbers, each with its payload.
-pub type ReadableBlocks = SortedMap<u64, (LogBlockHeader, Vec<u8>)>;
+pub type ReadableBlocks = BTreeMap<u64, (LogBlockHeader, Vec<u8>)>;
 
 /// A batch in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

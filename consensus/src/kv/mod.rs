@@ -9,9 +9,9 @@ mod items;
 
 pub use items::Items;
 
-use collections::{SortedMap, SortedSet};
 use reactor::invariant::{OrBug, holds};
 use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::rc::Rc;
 use wire::Revision;
@@ -55,7 +55,7 @@ impl Deref for Item {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Kv {
     items: Items,
-    by_lease: SortedMap<u64, SortedSet<String>>,
+    by_lease: BTreeMap<u64, BTreeSet<String>>,
     revision: Revision,
     durable_keys: u64,
     durable_bytes: u64,
@@ -96,7 +96,7 @@ impl Kv {
 
     /// The keys with a lease, in order.
     pub(crate) fn ephemeral(&self) -> Vec<Item> {
-        let keys = SortedSet::from_iter(self.by_lease.values().flatten());
+        let keys = BTreeSet::from_iter(self.by_lease.values().flatten());
         keys.into_iter().filter_map(|key| self.get(key).or_bug().cloned()).collect()
     }
 

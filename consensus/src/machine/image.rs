@@ -25,9 +25,8 @@ use crate::kv::{ITEM_OVERHEAD_BYTES, Item, Kv};
 use crate::members::Members;
 use crate::planted::Bug;
 use crate::reader::Reader;
-use collections::SortedMap;
 use reactor::invariant::holds;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use thiserror::Error;
 use wire::Revision;
@@ -91,7 +90,7 @@ pub enum ImageParts {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct EphemeralPart {
     /// Times to live.
-    pub leases: SortedMap<u64, u64>,
+    pub leases: BTreeMap<u64, u64>,
     /// Keys bound to leases, in order.
     pub items: Vec<Item>,
 }
@@ -108,7 +107,7 @@ pub struct StateImage {
     /// Only those of them without a lease count.
     pub keys: Kv,
     /// Outcomes of requests.
-    pub sessions: SortedMap<u64, Session>,
+    pub sessions: BTreeMap<u64, Session>,
     /// Whether the durable part was present.
     pub durable: bool,
     /// The members, when present.
@@ -142,7 +141,7 @@ fn put_outcome(out: &mut Vec<u8>, outcome: RequestOutcome) {
     out.extend_from_slice(&argument.to_le_bytes());
 }
 
-fn put_sessions(out: &mut Vec<u8>, sessions: &SortedMap<u64, Session>) {
+fn put_sessions(out: &mut Vec<u8>, sessions: &BTreeMap<u64, Session>) {
     out.extend_from_slice(&(sessions.len() as u32).to_le_bytes());
     for (id, session) in sessions {
         for field in [*id, session.floor, session.last_index] {
@@ -328,7 +327,7 @@ fn get_item(reader: &mut Reader<'_>, kind: KeyKind, previous: Option<&Item>) -> 
 
 fn get_session(reader: &mut Reader<'_>) -> Option<(u64, Session)> {
     let id = reader.u64()?;
-    let mut session = Session { floor: reader.u64()?, last_index: reader.u64()?, outcomes: SortedMap::new() };
+    let mut session = Session { floor: reader.u64()?, last_index: reader.u64()?, outcomes: BTreeMap::new() };
     for _ in 0..reader.u32()? {
         let seq = reader.u64()?;
         let kind = reader.u8()?;

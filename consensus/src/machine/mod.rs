@@ -19,10 +19,10 @@ use crate::kv::Kv;
 use crate::members::{Members, VOTERS_KEY};
 use crate::planted::{Bug, Planted};
 use crate::position::LogPosition;
-use collections::SortedMap;
 use image::{EphemeralPart, StateImage};
 use reactor::invariant::holds;
 use sessions::Sessions;
+use std::collections::BTreeMap;
 use wire::Revision;
 use wire::control::{Change, Write};
 
@@ -78,7 +78,7 @@ pub struct StateMachine {
     applied: LogPosition,
     kv: Kv,
     /// The time to live of each lease, in milliseconds.
-    leases: SortedMap<u64, u64>,
+    leases: BTreeMap<u64, u64>,
     sessions: Sessions,
     members: Members,
     knows_ephemeral: bool,
@@ -116,7 +116,7 @@ impl StateMachine {
         &self.kv
     }
 
-    pub fn leases(&self) -> &SortedMap<u64, u64> {
+    pub fn leases(&self) -> &BTreeMap<u64, u64> {
         &self.leases
     }
 

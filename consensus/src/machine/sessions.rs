@@ -2,7 +2,7 @@
 
 use crate::bounds::SESSIONS_MAX;
 use crate::codec::RequestId;
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use wire::Revision;
 use wire::control::MetaReply;
 
@@ -44,18 +44,18 @@ pub struct Session {
     /// The index of this session's last entry.
     pub last_index: u64,
     /// The outcomes from `floor` on.
-    pub outcomes: SortedMap<u64, RequestOutcome>,
+    pub outcomes: BTreeMap<u64, RequestOutcome>,
 }
 
 #[derive(Default)]
-pub struct Sessions(SortedMap<u64, Session>);
+pub struct Sessions(BTreeMap<u64, Session>);
 
 impl Sessions {
-    pub fn new(by_id: SortedMap<u64, Session>) -> Self {
+    pub fn new(by_id: BTreeMap<u64, Session>) -> Self {
         Self(by_id)
     }
 
-    pub fn by_id(&self) -> &SortedMap<u64, Session> {
+    pub fn by_id(&self) -> &BTreeMap<u64, Session> {
         &self.0
     }
 

@@ -8,11 +8,11 @@ use crate::context::Ctx;
 use crate::memlog::MemLog;
 use crate::planted::Bug;
 use crate::position::LogPosition;
-use collections::SortedMap;
 use raft::eraftpb::{Message, MessageType};
 use raft::{Raft, StateRole};
 use reactor::Env;
 use reactor::invariant::holds;
+use std::collections::BTreeMap;
 use wire::{NodeId, Revision};
 
 /// The ticks between the candidacies of two voters that know that their leader is gone.
@@ -70,13 +70,13 @@ impl ElectionTimer {
 pub struct RollCall {
     /// See `MetaConfig::committed`.
     committed: Revision,
-    answers: SortedMap<NodeId, LogPosition>,
+    answers: BTreeMap<NodeId, LogPosition>,
     is_complete: bool,
 }
 
 impl RollCall {
     pub fn new(committed: Revision) -> Self {
-        Self { committed, answers: SortedMap::new(), is_complete: false }
+        Self { committed, answers: BTreeMap::new(), is_complete: false }
     }
 
     /// Whether a log that ends here lacks committed entries which another voter may have.

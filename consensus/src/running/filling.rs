@@ -18,8 +18,8 @@ use crate::planted::Bug;
 use crate::position::LogPosition;
 use crate::reads::FillRequest;
 use crate::transfer::TransferKind;
-use collections::SortedMap;
 use raft::eraftpb::MessageType;
+use std::collections::BTreeMap;
 use wire::NodeId;
 use wire::control::Write;
 
@@ -29,12 +29,12 @@ pub struct Fills {
     owes: u64,
     /// The nonce of the grant, if the region was formatted in this run.
     own_nonce: Option<u64>,
-    granted: SortedMap<NodeId, u64>,
+    granted: BTreeMap<NodeId, u64>,
 }
 
 impl Fills {
     pub fn new(owes: u64, own_nonce: Option<u64>) -> Self {
-        Self { owes, own_nonce, granted: SortedMap::new() }
+        Self { owes, own_nonce, granted: BTreeMap::new() }
     }
 }
 

@@ -10,10 +10,10 @@ use crate::machine::RequestHistory;
 use crate::machine::image::{ImageParts, StateImage};
 use crate::members::is_majority;
 use crate::transfer::{ReceivedImage, TransferEvent, TransferKind};
-use collections::SortedSet;
 use raft::SnapshotStatus;
 use raft::eraftpb::{Message, MessageType};
 use reactor::invariant::OrBug;
+use std::collections::BTreeSet;
 use wire::NodeId;
 
 /// A new leader's search for a voter that still has the ephemeral keys.
@@ -21,7 +21,7 @@ use wire::NodeId;
 pub struct EphemeralSearch {
     started_at: u64,
     /// The other members that have lost them, too.
-    lost_at: SortedSet<NodeId>,
+    lost_at: BTreeSet<NodeId>,
     is_reset_proposed: bool,
 }
 

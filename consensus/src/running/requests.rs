@@ -9,9 +9,9 @@ use crate::machine::RequestHistory;
 use crate::planted::Bug;
 use crate::reads::{LeaseRenewal, read_range};
 use crate::requests::RequestStage;
-use collections::SortedSet;
 use reactor::Mono;
 use reactor::invariant::{OrBug, impossible};
+use std::collections::BTreeSet;
 use wire::control::{MetaReply, MetaRequest};
 use wire::{NodeId, Status};
 
@@ -135,7 +135,7 @@ impl Running {
         }
     }
 
-    pub fn suspend_renewals(&mut self, leases: SortedSet<u64>) {
+    pub fn suspend_renewals(&mut self, leases: BTreeSet<u64>) {
         if let Some(leading) = &mut self.leading {
             leading.suspend_renewals(leases);
         }

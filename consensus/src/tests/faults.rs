@@ -7,7 +7,7 @@
 use super::world::{Options, World};
 use crate::Standing;
 use crate::planted::Planted;
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use wire::control::{Change, Compare, MetaReply, MetaRequest, Write};
 use wire::{Revision, Status};
 
@@ -33,7 +33,7 @@ struct Operation {
 struct History {
     operations: Vec<Operation>,
     /// Per revision, what the watchers were told: key and value.
-    told: SortedMap<Revision, (String, Option<String>)>,
+    told: BTreeMap<Revision, (String, Option<String>)>,
 }
 
 fn pick(w: &mut World) -> Option<usize> {
@@ -108,7 +108,7 @@ fn disturb(w: &mut World) {
     }
 }
 
-fn note(w: &World, told: &mut SortedMap<Revision, (String, Option<String>)>) -> Result<(), String> {
+fn note(w: &World, told: &mut BTreeMap<Revision, (String, Option<String>)>) -> Result<(), String> {
     for slot in &w.slots {
         for (_, revision, changes) in &slot.watch.log {
             let [Change::Put(item)] = changes.as_slice() else { continue };
@@ -171,7 +171,7 @@ fn run_disturbed(
         planted,
     };
     let mut w = World::new(seed, options);
-    let mut history = History { operations: Vec::new(), told: SortedMap::new() };
+    let mut history = History { operations: Vec::new(), told: BTreeMap::new() };
     let mut seen = vec![Revision(0); KEYS as usize];
     for number in 0..250 {
         let burst = 1 + w.random.below(3);
@@ -207,7 +207,7 @@ fn run_disturbed(
     w.run_ms(8_000);
     w.converge();
     note(&w, &mut history.told)?;
-    let mut last = SortedMap::new();
+    let mut last = BTreeMap::new();
     let voters: Vec<usize> =
         (0..w.slots.len()).filter(|node| w.node(*node).standing() == Standing::Voter).collect();
     for node in voters {
@@ -220,9 +220,9 @@ fn run_disturbed(
     Ok(w.trace)
 }
 
-fn check(w: &World, history: &History, last: &SortedMap<String, Revision>) -> Result<(), String> {
+fn check(w: &World, history: &History, last: &BTreeMap<String, Revision>) -> Result<(), String> {
     // A value is unique: whatever was applied twice has two revisions.
-    let mut revision_of: SortedMap<&str, Revision> = SortedMap::new();
+    let mut revision_of: BTreeMap<&str, Revision> = BTreeMap::new();
     for (revision, (_, value)) in &history.told {
         let Some(value) = value else { continue };
         if let Some(other) = revision_of.insert(value, *revision) {

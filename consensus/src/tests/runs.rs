@@ -7,8 +7,8 @@ use crate::bounds::{REGION_BYTES_DEFAULT, REGION_BYTES_MIN};
 use crate::journal::blocks::{Anchor, Geometry, SUPER_BLOCKS, SnapshotHeader};
 use crate::machine::StateMachine;
 use crate::machine::image::{self, ImageParts};
-use collections::SortedSet;
 use sim_env::disk::{Contents, Damage};
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 const BLOCK: u64 = wire::BLOCK_BYTES as u64;
@@ -118,10 +118,10 @@ impl Victim {
 
     /// Tries every run that touches a block of interest. Of a long stretch of the ring only the ends are that.
     fn sweep(&mut self) -> Vec<String> {
-        let written = SortedSet::from_iter(self.world.slots[self.node].disk.written_blocks());
+        let written = BTreeSet::from_iter(self.world.slots[self.node].disk.written_blocks());
         let is_near_end = |block: &u64| written.range(block - 16..=block + 16).count() < 33;
         let firsts = written.iter().copied().filter(is_near_end).flat_map(|block| block - 15..=block);
-        let firsts = SortedSet::from_iter(firsts);
+        let firsts = BTreeSet::from_iter(firsts);
 
         let mut findings = Vec::new();
         for loss in [Loss::Zeroes, Loss::Unreadable] {

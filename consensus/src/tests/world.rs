@@ -9,12 +9,12 @@ use crate::bounds::{META_TICK_MS, REQUEST_DEADLINE_MS};
 use crate::codec::Packet;
 use crate::planted::Planted;
 use crate::{Item, MetaConfig, MetaError, MetaNode, MetaOutput, Standing, WaitReason};
-use collections::{SortedMap, SortedSet};
 use reactor::{Arena, DiskIndex, DiskInfo, DiskOp, Mono, WallMs};
 use sim_env::clock::MS;
 use sim_env::disk::{DiskProfile, SimDisk, Submitter};
 use sim_env::rng::Stream;
 use sim_env::scripted::{Call, DiskQueue, ScriptedEnv};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Change, KeyValue, MetaReply, MetaRequest, VoterAddress, Write};
 use wire::{ClusterId, NodeId, Revision};
 
@@ -59,7 +59,7 @@ impl Random {
 #[derive(Clone, Debug, Default)]
 pub struct Watch {
     /// Keys as the changes say.
-    pub keys: SortedMap<String, KeyValue>,
+    pub keys: BTreeMap<String, KeyValue>,
     /// Revision of the last changes.
     pub last: Option<Revision>,
     /// All changes, with the time they came.
@@ -188,16 +188,16 @@ pub struct World {
     /// How it behaves.
     pub options: Options,
     /// Replies by ticket: when, and what.
-    pub replies: SortedMap<u64, (u64, MetaReply)>,
+    pub replies: BTreeMap<u64, (u64, MetaReply)>,
     /// Digest of everything that has happened.
     pub trace: u64,
-    queue: SortedMap<(u64, u64), Happening>,
+    queue: BTreeMap<(u64, u64), Happening>,
     next: u64,
-    cut: SortedSet<(usize, usize)>,
+    cut: BTreeSet<(usize, usize)>,
     /// Digest of the keys at an applied index, of any node.
-    states: SortedMap<u64, (u64, usize)>,
+    states: BTreeMap<u64, (u64, usize)>,
     /// Elected leader of a term.
-    leaders: SortedMap<u64, NodeId>,
+    leaders: BTreeMap<u64, NodeId>,
     next_ticket: u64,
 }
 
@@ -221,13 +221,13 @@ impl World {
             random,
             slots,
             options,
-            replies: SortedMap::new(),
+            replies: BTreeMap::new(),
             trace: 0,
-            queue: SortedMap::new(),
+            queue: BTreeMap::new(),
             next: 0,
-            cut: SortedSet::new(),
-            states: SortedMap::new(),
-            leaders: SortedMap::new(),
+            cut: BTreeSet::new(),
+            states: BTreeMap::new(),
+            leaders: BTreeMap::new(),
             next_ticket: 1,
         };
         for node in 0..world.slots.len() {

@@ -1,13 +1,13 @@
 //! Control cores with real metadata voters, in virtual time.
 
 use crate::rig::*;
-use collections::SortedMap;
 use engine::msg::{PgReport, PgUpdate};
 use engine::{ToControl, ToData};
 use engine_control::txn::{self, PoolSpec};
 use engine_control::{ControlConfig, ControlError, Phase, Planted};
 use placement::{Cluster, Disk, FailureDomain, ImageUser, PgRecord, SliceStat, key};
 use reactor::Framing;
+use std::collections::BTreeMap;
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest, Write};
 use wire::{ClusterId, CoreId, DiskUuid, Epoch, FrameKind, NodeId, PgId, PoolId, SessionId, Status};
 
@@ -55,7 +55,7 @@ fn items(reply: MetaReply) -> Vec<KeyValue> {
     }
 }
 
-fn records(rig: &mut Rig, client: &mut Client) -> SortedMap<PgId, PgRecord> {
+fn records(rig: &mut Rig, client: &mut Client) -> BTreeMap<PgId, PgRecord> {
     let items = items(client.ask(rig, range(key::PGS)));
     items
         .iter()
@@ -64,7 +64,7 @@ fn records(rig: &mut Rig, client: &mut Client) -> SortedMap<PgId, PgRecord> {
 }
 
 /// The latest update of every PG that a node's cores were told.
-pub fn fed(rig: &Rig, node: usize) -> SortedMap<(CoreId, PgId), PgUpdate> {
+pub fn fed(rig: &Rig, node: usize) -> BTreeMap<(CoreId, PgId), PgUpdate> {
     let updates = rig.with_told(node, |(_, core, msg)| match msg {
         ToData::Pg(update) => Some(((*core, update.pg), update.clone())),
         _ => None,
@@ -755,7 +755,7 @@ fn voters_do_not_knock_at_a_dead_one_in_step() {
     rig.run(2000);
     let from = rig.now_ms();
     rig.run(2000);
-    let mut at_once = SortedMap::<u64, usize>::new();
+    let mut at_once = BTreeMap::<u64, usize>::new();
     rig.dialled(7).iter().filter(|at| **at >= from).for_each(|at| *at_once.entry(at / 50).or_default() += 1);
     assert!(at_once.values().sum::<usize>() > 40 && at_once.values().all(|count| *count < 6), "{at_once:?}");
 }

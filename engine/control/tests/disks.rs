@@ -1,7 +1,6 @@
 //! Disks and clocks that are not what they should be, as the control core sees them.
 
 use crate::rig::*;
-use collections::SortedMap;
 use engine::msg::{DamagedPart, Fault, Opened, OpenedDisk};
 use engine::{ToControl, ToData};
 use engine_control::periods::MARK_MS;
@@ -11,6 +10,7 @@ use placement::{
     Disk, DiskRecord, FailureDomain, LogMark, NewDisk, PgRecord, Retired, Slice, SliceMark, SliceStat, key,
 };
 use reactor::Framing;
+use std::collections::BTreeMap;
 use wire::control::{Compare, Hello, MetaReply, MetaRequest, Write};
 use wire::{DiskUuid, PgId, Revision, SliceId};
 
@@ -49,7 +49,7 @@ fn cluster_with(copies: u8, clocks: &[i64]) -> (Rig, Vec<usize>, Client) {
     (rig, nodes, client)
 }
 
-fn records(rig: &Rig, node: usize) -> SortedMap<PgId, PgRecord> {
+fn records(rig: &Rig, node: usize) -> BTreeMap<PgId, PgRecord> {
     rig.core(node).view().pgs().iter().map(|(pg, entry)| (*pg, entry.record.clone())).collect()
 }
 
@@ -420,7 +420,7 @@ fn commits_are_recorded_each_second_for_an_only_copy_and_else_each_minute() {
 }
 
 /// What a cluster does whose third node dies and returns: how its records change, and when.
-fn history(clocks: &[i64]) -> Vec<(u64, SortedMap<PgId, PgRecord>)> {
+fn history(clocks: &[i64]) -> Vec<(u64, BTreeMap<PgId, PgRecord>)> {
     let (mut rig, nodes, _) = cluster(clocks);
     let mut history = Vec::new();
     let mut watch = |rig: &mut Rig, ms: u64| {

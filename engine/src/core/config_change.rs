@@ -14,10 +14,10 @@ use crate::msg::{PgReport, PgUpdate, ToControl};
 use crate::planted::Bug;
 use crate::primary::{MemberState, PgEvent, Primary};
 use crate::slab::Key;
-use collections::SortedSet;
 use placement::PgRecord;
 use reactor::Env;
 use reactor::invariant::OrBug;
+use std::collections::BTreeSet;
 use wire::{Epoch, PgId, PoolId, SliceId, Status};
 
 /// The slice of this core that a record makes primary.
@@ -126,7 +126,7 @@ impl DataCore {
         }
 
         // Nothing is kept for a pool that has no PG here any more.
-        let pools: SortedSet<PoolId> = self.pgs.iter().map(|(_, pg)| pg.id.pool).collect();
+        let pools: BTreeSet<PoolId> = self.pgs.iter().map(|(_, pg)| pg.id.pool).collect();
         self.splits.retain(&pools);
         for store in self.shared.slices.iter_mut().filter_map(|slice| slice.store.as_deref_mut()) {
             store.track_only(|pool| pools.contains(&pool));

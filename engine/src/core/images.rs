@@ -3,8 +3,8 @@
 use super::DataCore;
 use crate::images::ImageEnd;
 use crate::layers::Garbage;
-use collections::SortedSet;
 use reactor::Env;
+use std::collections::BTreeSet;
 use wire::ImageId;
 
 impl DataCore {
@@ -41,7 +41,7 @@ impl DataCore {
 
         // Images may have come and gone unseen.
         if (before.0.max(1)..below.0).any(|image| !settings.images.contains(ImageId(image))) {
-            let newer: SortedSet<ImageId> = settings.layers.ids().filter(|image| *image >= before).collect();
+            let newer: BTreeSet<ImageId> = settings.layers.ids().filter(|image| *image >= before).collect();
             for image in newer {
                 self.review_layers(env, image, Garbage::Unchanged);
             }

@@ -4,16 +4,15 @@ use super::DataCore;
 use crate::config::SCAN_SLOTS_PER_STEP;
 use crate::inventory::SliceInventory;
 use crate::msg::ToControl;
-use collections::{SortedMap, SortedSet};
 use engine_store::ListCursor;
 use reactor::Env;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use wire::{PoolId, SliceId};
 
 /// The inventory of one slice, as far as it has been taken.
 struct InventoryScan {
     slice: SliceId,
-    pools: SortedMap<PoolId, u32>,
+    pools: BTreeMap<PoolId, u32>,
     cursor: ListCursor,
     inventory: SliceInventory,
 }
@@ -26,13 +25,8 @@ pub(crate) struct Inventories {
 
 impl DataCore {
     /// The control core asks what a slice holds. `pools` have this many placement groups each.
-    pub(crate) fn take_inventory(
-        &mut self,
-        env: &mut dyn Env,
-        slice: SliceId,
-        pools: SortedMap<PoolId, u32>,
-    ) {
-        let pgs = pools.keys().map(|pool| (*pool, SortedSet::new())).collect();
+    pub(crate) fn take_inventory(&mut self, env: &mut dyn Env, slice: SliceId, pools: BTreeMap<PoolId, u32>) {
+        let pgs = pools.keys().map(|pool| (*pool, BTreeSet::new())).collect();
         let inventory = SliceInventory { pgs, ..SliceInventory::default() };
 
         // A new request replaces an earlier one.

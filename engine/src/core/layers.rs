@@ -5,11 +5,11 @@ use crate::layers::Garbage;
 use crate::msg::{LayerChange, Record, ToControl};
 use crate::planted::Bug;
 use crate::primary::{PgEvent, Primary};
-use collections::SortedSet;
 use placement::gaps::{EmptyGaps, GAPS_KEPT, IMAGES_MAX};
 use placement::layers::{Layers, Seen};
 use reactor::Env;
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use wire::{ImageId, Layer, PoolId, Revision};
 
 impl DataCore {
@@ -97,7 +97,7 @@ impl DataCore {
     /// Those of an image's unused gaps that have no object in the whole PGs of a pool that this core leads.
     fn find_empty(&self, record: &Layers, pool: PoolId, mut gaps: Vec<(Layer, Layer)>) -> Option<EmptyGaps> {
         let mut found = None;
-        let mut slices = SortedSet::new();
+        let mut slices = BTreeSet::new();
         for (_, pg) in self.pgs.iter().filter(|(_, pg)| pg.id.pool == pool) {
             if let Some((primary, update)) = pg.primary.as_deref().zip(pg.update.as_ref())
                 && primary.speaks_for_gaps(&self.shared, update, record)

@@ -30,11 +30,11 @@ use crate::rounds::Rounds;
 use crate::share::BackgroundTurn;
 use crate::slab::Key;
 use crate::ticket;
-use collections::SortedMap;
 use engine_store::{ListEntry, Presence, StoreError};
 use placement::pg_of;
 use reactor::invariant::OrBug;
 use reactor::{Env, Mono, Retry};
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use wire::{ImageId, ObjectId, PgId, PoolId, SliceId};
 
@@ -55,7 +55,7 @@ struct SweepPass {
     at: usize,
     listing: SweepListing,
     /// The control core's answers for the pools met on this slice.
-    scopes: SortedMap<PoolId, OrphanScope>,
+    scopes: BTreeMap<PoolId, OrphanScope>,
     /// When the control core was asked, while the pass waits for its answer.
     asked_at: Option<Mono>,
     /// Until when the pass leaves a busy store alone.

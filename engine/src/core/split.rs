@@ -17,10 +17,10 @@ use crate::msg::{PgUpdate, ToControl};
 use crate::planted::Bug;
 use crate::share::BackgroundTurn;
 use crate::slab::Key;
-use collections::{SortedMap, SortedSet};
 use placement::pg_of;
 use reactor::Env;
 use reactor::invariant::OrBug;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{Epoch, ObjectId, PgId, PoolId, SliceId, Status};
 
 /// Slots that are counted in one turn before a split: about 0.1 ms.
@@ -30,17 +30,17 @@ const PREPARED_SLOTS_PER_STEP: u32 = 1024;
 #[derive(Default)]
 pub(crate) struct Splits {
     /// The count of each pool that has PGs here.
-    counts: SortedMap<PoolId, u32>,
+    counts: BTreeMap<PoolId, u32>,
     /// See `ToData::Splits`.
-    expected: SortedMap<PoolId, u32>,
+    expected: BTreeMap<PoolId, u32>,
     /// Some slice may still have to count for those.
     is_preparing: bool,
     /// Dedup logs of parents and children whose next records have not come yet. Together no larger than those of their parents were.
-    heirs: SortedMap<(PgId, SliceId), DedupLog>,
+    heirs: BTreeMap<(PgId, SliceId), DedupLog>,
     /// Pools that have changes from before their split in flight on a slice.
-    draining: SortedSet<(PoolId, usize)>,
+    draining: BTreeSet<(PoolId, usize)>,
     /// For planted bugs: the count before the first split.
-    former: SortedMap<PoolId, u32>,
+    former: BTreeMap<PoolId, u32>,
 }
 
 impl Splits {
@@ -69,7 +69,7 @@ impl Splits {
     }
 
     /// Forgets all other pools.
-    pub(crate) fn retain(&mut self, pools: &SortedSet<PoolId>) {
+    pub(crate) fn retain(&mut self, pools: &BTreeSet<PoolId>) {
         self.counts.retain(|pool, _| pools.contains(pool));
         self.heirs.retain(|(pg, _), _| pools.contains(&pg.pool));
     }
@@ -77,7 +77,7 @@ impl Splits {
 
 impl DataCore {
     /// Applies a `ToData::Splits`.
-    pub(super) fn expect_splits(&mut self, counts: SortedMap<PoolId, u32>) {
+    pub(super) fn expect_splits(&mut self, counts: BTreeMap<PoolId, u32>) {
         self.splits.expected = counts;
         self.prepare_splits();
     }
@@ -161,7 +161,7 @@ impl DataCore {
         env: &mut dyn Env,
         pool: PoolId,
         pg_count: u32,
-    ) -> SortedMap<(PgId, SliceId), DedupLog> {
+    ) -> BTreeMap<(PgId, SliceId), DedupLog> {
         let heirs = std::mem::take(&mut self.splits.heirs);
         let (mut logs, of_other_pools) = heirs.into_iter().partition(|((pg, _), _)| pg.pool == pool);
         self.splits.heirs = of_other_pools;
@@ -191,7 +191,7 @@ impl DataCore {
     /// Has the slices counted again that have finished all changes from before a split.
     #[cold]
     pub(crate) fn recount_drained(&mut self, env: &mut dyn Env) {
-        let mut drained = SortedSet::new();
+        let mut drained = BTreeSet::new();
         for (pool, at) in std::mem::take(&mut self.splits.draining) {
             let mut locals =
                 self.pgs.iter().filter(|(_, pg)| pg.id.pool == pool).flat_map(|(_, pg)| &pg.locals);

@@ -8,9 +8,9 @@ use super::state::charges::{Count, Pass};
 use super::{PgContext, Primary};
 use crate::config::{CLIENT_OP_COST_BYTES, LISTED_OBJECT_COST_BYTES};
 use crate::op::OpKind;
-use collections::SortedMap;
 use engine_store::SliceStore;
 use placement::tree::Tree;
+use std::collections::BTreeMap;
 use wire::layers::{Level, blocks};
 use wire::{ImageId, Layer, ObjectId};
 
@@ -54,7 +54,7 @@ impl Primary {
         let Some(group) = self.local_group(cx) else { return };
         let layers = &cx.shared.cluster_settings.layers;
 
-        let mut exempt = SortedMap::new();
+        let mut exempt = BTreeMap::new();
         if layers.has_exemptions() {
             for (image, stored) in &group.images {
                 exempt.extend(layers.exemptions_of(*image).map(|it| (*image, (*stored, it.generation))));

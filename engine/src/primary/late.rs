@@ -25,16 +25,16 @@ use super::{PgContext, Primary};
 use crate::member_set::MemberSet;
 use crate::msg::ToControl;
 use crate::planted::Bug;
-use collections::SortedSet;
 use engine_store::{Presence, digest_of};
 use placement::late::ConflictChoice;
 use reactor::invariant::OrBug;
+use std::collections::BTreeSet;
 use wire::{Epoch, Layer, OBJECT_BYTES, ObjectId, SliceId};
 
 /// The changes by which a late copy is ahead.
 pub(super) struct ForgottenWrites {
     changes: u64,
-    epochs: SortedSet<Epoch>,
+    epochs: BTreeSet<Epoch>,
 }
 
 /// Whether a state is from before the PG was last whole. Its object may have been deleted and purged since, and perhaps made again.
@@ -207,7 +207,7 @@ impl Primary {
         let member = self.members.get(index).or_bug()?;
 
         let mut changes = 0u64;
-        let mut epochs = SortedSet::new();
+        let mut epochs = BTreeSet::new();
         // Restored records are only hints, so the newest state of an object is never undone on their word.
         let mut would_win_merge = false;
         for &Suspect { object, theirs } in member.late.ahead() {

@@ -27,10 +27,10 @@ use crate::op::Op;
 use crate::payload::{attach, bytes_of};
 use crate::peer::request;
 use crate::planted::Bug;
-use collections::SortedMap;
 use engine_store::{DIGEST_BUCKETS, Digests, Presence, bucket_of};
 use reactor::Frame;
 use reactor::invariant::OrBug;
+use std::collections::BTreeMap;
 use wire::{FrameKind, Header, ListEntry, ListOrder, LookupEntry, ObjectId, Status};
 
 const DIGEST_BYTES: usize = size_of::<u64>();
@@ -68,7 +68,7 @@ pub(super) fn encode_lookup(objects: &[ObjectId]) -> Vec<u8> {
 }
 
 /// What a `SubLookupReply` says. The objects that it leaves out are absent.
-pub(super) fn found_by_lookup(payload: &[u8]) -> Option<SortedMap<ObjectId, Presence>> {
+pub(super) fn found_by_lookup(payload: &[u8]) -> Option<BTreeMap<ObjectId, Presence>> {
     Some(ListEntry::decode_all(payload)?.map(|entry| (entry.object, presence_of(&entry))).collect())
 }
 

@@ -8,12 +8,12 @@ use crate::planted::Planted;
 use crate::slab::Key;
 use crate::ticket;
 use crate::{DataCore, PgState};
-use collections::{SortedMap, SortedSet};
 use engine_store::{DiskPlan, Presence, SsdSuper, StoreError, StoreOptions};
 use placement::{PgRecord, Pool};
 use reactor::session::{hello_frame, parse_hello};
 use reactor::*;
 use sim_env::ScriptedEnv;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,17 +47,17 @@ pub(super) struct Node {
 
 pub(super) struct Cluster {
     pub(super) world: Shared,
-    pub(super) nodes: SortedMap<usize, Node>,
-    pub(super) paused: SortedSet<usize>,
+    pub(super) nodes: BTreeMap<usize, Node>,
+    pub(super) paused: BTreeSet<usize>,
     pub(super) record: PgRecord,
     pub(super) late: placement::late::LateCopies,
-    geometry: SortedMap<usize, SliceConfig>,
+    geometry: BTreeMap<usize, SliceConfig>,
     /// Of the nodes that are up, as far as the director knows.
-    pub(super) sessions: SortedMap<usize, SessionId>,
+    pub(super) sessions: BTreeMap<usize, SessionId>,
     pub(super) client_events: Vec<Event>,
-    pub(super) replies: SortedMap<u64, Frame>,
-    pub(super) welcomed: SortedMap<ConnId, Hello>,
-    pub(super) closed: SortedSet<ConnId>,
+    pub(super) replies: BTreeMap<u64, Frame>,
+    pub(super) welcomed: BTreeMap<ConnId, Hello>,
+    pub(super) closed: BTreeSet<ConnId>,
     request: u64,
     planted: Planted,
     /// Changes that a slice remembers, from its next start on.
@@ -106,16 +106,16 @@ impl Cluster {
         let world = World::new(seed);
         let mut cluster = Self {
             world,
-            nodes: SortedMap::new(),
-            paused: SortedSet::new(),
+            nodes: BTreeMap::new(),
+            paused: BTreeSet::new(),
             record: PgRecord::default(),
-            late: SortedMap::new(),
-            geometry: SortedMap::new(),
-            sessions: SortedMap::new(),
+            late: BTreeMap::new(),
+            geometry: BTreeMap::new(),
+            sessions: BTreeMap::new(),
             client_events: Vec::new(),
-            replies: SortedMap::new(),
-            welcomed: SortedMap::new(),
-            closed: SortedSet::new(),
+            replies: BTreeMap::new(),
+            welcomed: BTreeMap::new(),
+            closed: BTreeSet::new(),
             request: 0,
             planted,
             disk_bytes,

@@ -4,7 +4,7 @@ use super::cluster::*;
 use crate::msg::SliceInventory;
 use crate::planted::Planted;
 use crate::{ToControl, ToData};
-use collections::SortedSet;
+use std::collections::BTreeSet;
 use wire::*;
 
 fn answer(c: &Cluster) -> Option<SliceInventory> {
@@ -29,7 +29,7 @@ fn a_slice_says_of_which_groups_it_holds_something_and_how_large_images_are() {
     c.wait("the answer", |c| answer(c).is_some());
     let inventory = answer(&c).unwrap();
     assert_eq!(inventory.epoch, c.record.epoch);
-    assert_eq!(inventory.pgs, [(PG.pool, SortedSet::from([PG.index])), (nothing, SortedSet::new())].into());
+    assert_eq!(inventory.pgs, [(PG.pool, BTreeSet::from([PG.index])), (nothing, BTreeSet::new())].into());
     assert_eq!(inventory.images, [((PG.pool, ImageId(1)), 4)].into());
     assert_eq!(inventory.data, inventory.images);
     assert_eq!(inventory.epochs, [(ImageId(1), c.record.epoch)].into());

@@ -6,8 +6,8 @@ use crate::config::ORPHANS_RETRY;
 use crate::msg::OrphanScope;
 use crate::planted::Planted;
 use crate::{ToControl, ToData};
-use collections::SortedSet;
 use engine_store::Presence;
+use std::collections::BTreeSet;
 use wire::*;
 
 const OBJECTS: u64 = 60;
@@ -29,7 +29,7 @@ fn left(seed: u64) -> Cluster {
 }
 
 fn settled() -> OrphanScope {
-    OrphanScope::Of { pg_count: 1, settled: SortedSet::from([0]) }
+    OrphanScope::Of { pg_count: 1, settled: BTreeSet::from([0]) }
 }
 
 /// Questions that node 2 has asked so far.
@@ -61,7 +61,7 @@ fn what_was_left_behind_goes_when_it_may_and_not_before() {
     c.pass(3_000);
     assert_eq!(here(&c), OBJECTS as usize, "erased although nothing was known");
     next_question(&mut c);
-    answer(&mut c, OrphanScope::Of { pg_count: 1, settled: SortedSet::new() });
+    answer(&mut c, OrphanScope::Of { pg_count: 1, settled: BTreeSet::new() });
     c.pass(3_000);
     assert_eq!(here(&c), OBJECTS as usize, "erased although its other copies are not in sync");
     next_question(&mut c);
@@ -104,7 +104,7 @@ fn erased_after_a_return(planted: Planted) -> u64 {
     c.tell(2, ToData::PgGone { pg: PG });
     next_question(&mut c);
     lead(&mut c, &[PG, SIBLING], 0, &[0, 1, 2]);
-    answer(&mut c, OrphanScope::Of { pg_count: 2, settled: SortedSet::from([PG.index]) });
+    answer(&mut c, OrphanScope::Of { pg_count: 2, settled: BTreeSet::from([PG.index]) });
 
     c.pass(2_000);
     c.nodes[&2].core.shared.metrics.erased.get()

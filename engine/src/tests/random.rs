@@ -6,8 +6,8 @@
 use super::cluster::*;
 use crate::planted::Planted;
 use crate::{PgState, ToControl, ToData};
-use collections::SortedMap;
 use reactor::ConnId;
+use std::collections::BTreeMap;
 use wire::{Epoch, FrameKind, Header, SliceId, Status};
 
 /// More objects than are recovered at once.
@@ -27,7 +27,7 @@ struct Asked {
 struct Run {
     c: Cluster,
     /// Values that each block may read as; none = never written.
-    may: SortedMap<(u64, u32), Vec<u8>>,
+    may: BTreeMap<(u64, u32), Vec<u8>>,
     value: u8,
     incarnation: u64,
     faults: u64,
@@ -178,7 +178,7 @@ impl Run {
             self.c.world.borrow_mut().hold_conn(conn);
             self.late.push(conn);
         }
-        let mut asked: SortedMap<(u64, u32), Asked> = SortedMap::new();
+        let mut asked: BTreeMap<(u64, u32), Asked> = BTreeMap::new();
         let share = 1 + self.random(4);
         for object in 0..OBJECTS {
             for block in 0..BLOCKS {
@@ -327,7 +327,7 @@ fn schedule(seed: u64, planted: Planted, decays: bool) -> u64 {
     c.news_ns = 3_000_000;
     let mut run = Run {
         c,
-        may: SortedMap::new(),
+        may: BTreeMap::new(),
         value: 0,
         incarnation: 0,
         faults: 0,

@@ -290,7 +290,11 @@ fn what_waits_for_an_object_goes_on_when_an_epoch_that_no_record_knows_is_forgot
 }
 
 /// Stands at node 2's address: welcomes whoever connects, then answers every frame with garbage.
-fn answer_garbage(c: &mut Cluster, welcomed: &mut collections::SortedSet<reactor::ConnId>, seed: &mut u64) {
+fn answer_garbage(
+    c: &mut Cluster,
+    welcomed: &mut std::collections::BTreeSet<reactor::ConnId>,
+    seed: &mut u64,
+) {
     for event in std::mem::take(&mut c.client_events) {
         if let reactor::Event::Accepted { conn, .. } = event {
             let hello = wire::control::Hello {
@@ -340,7 +344,7 @@ fn a_peer_that_answers_garbage_is_cut_off_and_the_others_go_on() {
     c.decide(0, &[0, 1], &[0, 1]);
     c.world.borrow_mut().listeners.insert(addr(2), CLIENT);
     c.decide(0, &[0, 1, 2], &[0, 1]);
-    let (mut welcomed, mut seed) = (collections::SortedSet::new(), 1);
+    let (mut welcomed, mut seed) = (std::collections::BTreeSet::new(), 1);
     for _ in 0..2000 {
         c.pass(1);
         answer_garbage(&mut c, &mut welcomed, &mut seed);

@@ -1,11 +1,11 @@
 //! A small world in memory: cores on virtual time, a network with delays, holds and breaks, disks that
 //! survive a crash. It carries out what the cores ask of their `ScriptedEnv`. Everything is seeded; nothing runs by itself.
 
-use collections::{SortedMap, SortedSet};
 use reactor::*;
 use sim_env::rng::Stream;
 use sim_env::scripted::{Backlog, Call, DiskQueue, ScriptedEnv};
 use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use wire::CONTROL_CORE;
@@ -20,7 +20,7 @@ const CONNS_PER_PROCESS: u64 = 1 << 20;
 pub(super) const SSD: DiskIndex = DiskIndex(1);
 
 /// Blocks of a disk in memory, by number.
-type Blocks = SortedMap<u64, Box<[u8]>>;
+type Blocks = BTreeMap<u64, Box<[u8]>>;
 
 #[derive(Default)]
 pub(super) struct DiskMem {
@@ -77,18 +77,18 @@ pub(super) struct World {
     seq: u64,
     rng: Stream,
     next_conn: u64,
-    pub(super) queue: SortedMap<(u64, u64), (usize, u64, Due)>,
-    ends: SortedMap<ConnId, End>,
-    pub(super) listeners: SortedMap<SocketAddr, usize>,
-    pub(super) disks: SortedMap<usize, DiskMem>,
+    pub(super) queue: BTreeMap<(u64, u64), (usize, u64, Due)>,
+    ends: BTreeMap<ConnId, End>,
+    pub(super) listeners: BTreeMap<SocketAddr, usize>,
+    pub(super) disks: BTreeMap<usize, DiskMem>,
     /// The SSDs in front of some nodes' disks.
-    pub(super) ssds: SortedMap<usize, DiskMem>,
+    pub(super) ssds: BTreeMap<usize, DiskMem>,
     /// Rises with every crash: what was due for the process before is not for the next one.
-    pub(super) life: SortedMap<usize, u64>,
+    pub(super) life: BTreeMap<usize, u64>,
     /// Directions in which frames wait, with what waits.
-    held: SortedMap<(usize, usize), Vec<(ConnId, Frame)>>,
+    held: BTreeMap<(usize, usize), Vec<(ConnId, Frame)>>,
     /// The same for single connections, by the sender's end.
-    held_conns: SortedMap<ConnId, Vec<Frame>>,
+    held_conns: BTreeMap<ConnId, Vec<Frame>>,
     /// Directions in which a frame of a block or more never arrives, nor what follows it on its connection.
     pub(super) black_holes: Vec<(usize, usize)>,
     pub(super) told: Vec<(usize, ToControl)>,
@@ -105,14 +105,14 @@ impl World {
             seq: 0,
             rng: Stream::new(seed, "world"),
             next_conn: 1,
-            queue: SortedMap::new(),
-            ends: SortedMap::new(),
-            listeners: SortedMap::new(),
-            disks: SortedMap::new(),
-            ssds: SortedMap::new(),
-            life: SortedMap::new(),
-            held: SortedMap::new(),
-            held_conns: SortedMap::new(),
+            queue: BTreeMap::new(),
+            ends: BTreeMap::new(),
+            listeners: BTreeMap::new(),
+            disks: BTreeMap::new(),
+            ssds: BTreeMap::new(),
+            life: BTreeMap::new(),
+            held: BTreeMap::new(),
+            held_conns: BTreeMap::new(),
             black_holes: Vec::new(),
             told: Vec::new(),
             sent: Vec::new(),
@@ -366,7 +366,7 @@ impl World {
     pub(super) fn crash(&mut self, node: usize) {
         *self.life.entry(node).or_default() += 1;
         self.listeners.retain(|_, listener| *listener != node);
-        let peers: SortedSet<ConnId> =
+        let peers: BTreeSet<ConnId> =
             self.ends.values().filter(|end| end.node == node && end.open).map(|end| end.peer).collect();
         for end in self.ends.values_mut().filter(|end| end.node == node) {
             end.open = false;

@@ -3,9 +3,9 @@
 
 use super::{AuditEvent, ELLIPSIS};
 use crate::txn::Source;
-use collections::{SortedMap, SortedSet};
 use placement::{Pool, key};
 use serde::de::DeserializeOwned;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use wire::PoolId;
 use wire::control::Write;
@@ -13,16 +13,16 @@ use wire::control::Write;
 pub(crate) struct Classifier<'a, S> {
     source: &'a S,
     /// The last write of each key that is not claimed.
-    unclaimed: SortedMap<&'a str, &'a Write>,
+    unclaimed: BTreeMap<&'a str, &'a Write>,
     /// The deleted prefixes that are not claimed.
-    prefixes: SortedSet<&'a str>,
+    prefixes: BTreeSet<&'a str>,
     pub events: Vec<AuditEvent>,
 }
 
 impl<'a, S: Source> Classifier<'a, S> {
     pub fn new(source: &'a S, writes: &'a [Write]) -> Self {
-        let mut unclaimed = SortedMap::new();
-        let mut prefixes = SortedSet::new();
+        let mut unclaimed = BTreeMap::new();
+        let mut prefixes = BTreeSet::new();
         for write in writes {
             match write {
                 Write::Put { key, .. } | Write::Delete { key } => {

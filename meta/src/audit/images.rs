@@ -6,12 +6,12 @@ use crate::flushes::FlushRequester;
 use crate::key::{NOTES, SEND_HISTORY, SENDING};
 use crate::note::Note;
 use crate::txn::Source;
-use collections::SortedSet;
 use placement::files::{self, Export, ExportPath, FsOptions};
 use placement::layers::{self, ImageOptions, Layers, Snapshot, Stage, key_of};
 use placement::trouble::STALLED;
 use placement::{Hold, Image, ImageState, Successor, key};
 use serde_json::Value;
+use std::collections::BTreeSet;
 use wire::{ImageId, Layer};
 
 /// The keys that begin with an image's number.
@@ -52,8 +52,8 @@ impl<S: Source> Classifier<'_, S> {
         self.claim_each_below(SENDING);
     }
 
-    fn written_images(&self) -> SortedSet<ImageId> {
-        let mut images = SortedSet::new();
+    fn written_images(&self) -> BTreeSet<ImageId> {
+        let mut images = BTreeSet::new();
         for prefix in IMAGE_PREFIXES {
             for key in self.below(prefix) {
                 let number = key.strip_prefix(prefix).and_then(|rest| rest.split('/').next());

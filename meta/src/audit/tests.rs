@@ -17,7 +17,7 @@ const VM: ImageId = ImageId(1);
 
 #[derive(Default)]
 struct Store {
-    items: SortedMap<String, KeyValue>,
+    items: BTreeMap<String, KeyValue>,
     revision: u64,
     now_ms: u64,
 }

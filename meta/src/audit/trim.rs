@@ -2,9 +2,8 @@
 
 use super::LOG;
 use crate::txn::{Source, unconditional};
-use collections::SortedMap;
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use wire::control::{MetaRequest, Write};
 
 /// Entries that are kept. A small metadata region of 64 MiB holds 15.7 MiB of keys. This many entries take 4 % of that at
@@ -30,7 +29,7 @@ pub fn trim(source: &impl Source, keep: usize) -> Vec<MetaRequest> {
         return Vec::new();
     }
 
-    let mut by_actor: SortedMap<&str, VecDeque<&str>> = SortedMap::new();
+    let mut by_actor: BTreeMap<&str, VecDeque<&str>> = BTreeMap::new();
     for key in keys() {
         let actor = key.rsplit_once('-').map_or("", |(_, actor)| actor);
         by_actor.entry(actor).or_default().push_back(key);

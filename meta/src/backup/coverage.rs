@@ -16,11 +16,11 @@ use crate::backup::{
 };
 use crate::date::Period;
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use placement::trouble::LostObject;
 use placement::{Image, ImageState};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::ImageId;
 
 /// How long after it is due a run should have begun, in milliseconds. That outlasts the reboot of a host.
@@ -253,7 +253,7 @@ impl Tally {
                     return;
                 }
 
-                let no_labels = SortedMap::new();
+                let no_labels = BTreeMap::new();
                 let labels =
                     view.layers().options.get(&image.id).map_or(&no_labels, |options| &options.labels);
                 if is_excluded(&self.timetable.images, &image.name, labels) {
@@ -355,7 +355,7 @@ impl Tally {
 pub struct CoverageScan {
     tallies: Vec<Tally>,
     /// The images whose last points have lost blocks.
-    damaged: SortedSet<ImageId>,
+    damaged: BTreeSet<ImageId>,
     /// The first image that has not been looked at.
     next: ImageId,
 }

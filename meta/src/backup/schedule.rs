@@ -2,9 +2,9 @@
 
 use super::{DRILL_LABEL, EXCLUDE_LABEL, Job};
 use crate::date::Period;
-use collections::SortedMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use wire::access::{Right, Rights};
 
 /// The schedules that a job may have besides its own.
@@ -26,7 +26,7 @@ pub struct Schedule {
     /// How many of the newest points are kept.
     pub keep_last: u32,
     /// Maps the length of a period, in seconds, to the number of such periods whose first point is kept.
-    pub keep: SortedMap<u64, u32>,
+    pub keep: BTreeMap<u64, u32>,
 }
 
 impl Job {
@@ -108,12 +108,12 @@ pub fn fits(patterns: &[String], name: &str) -> bool {
 }
 
 /// Whether an image is the clone of a drill. One that has got another name since has been put to use, and is an image like any other.
-pub fn is_drill(name: &str, labels: &SortedMap<String, String>) -> bool {
+pub fn is_drill(name: &str, labels: &BTreeMap<String, String>) -> bool {
     labels.get(DRILL_LABEL).is_some_and(|clone| clone == name)
 }
 
 /// Whether a person has left an image out of a job with these patterns. A value of the label that is not understood excludes nothing.
-pub fn is_excluded(patterns: &[String], name: &str, labels: &SortedMap<String, String>) -> bool {
+pub fn is_excluded(patterns: &[String], name: &str, labels: &BTreeMap<String, String>) -> bool {
     let is_true = |value: &String| ["true", "yes"].iter().any(|word| value.eq_ignore_ascii_case(word));
     let has_label = labels.get(EXCLUDE_LABEL).is_some_and(is_true);
     has_label || is_drill(name, labels) || !fits(patterns, name)

@@ -21,7 +21,7 @@ pub mod standby;
 pub mod user_snapshots;
 
 use crate::backup::{JOBS_MAX, SCHEDULES_MAX};
-use collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
 use wire::control::{Compare, MetaRequest, Write};
 
@@ -60,10 +60,10 @@ pub enum BackupRefusal {
 /// Several transactions as one. They must have been planned from the same keys, and must not depend on each other.
 #[derive(Clone, Default)]
 pub struct Batch {
-    compared: SortedSet<String>,
+    compared: BTreeSet<String>,
     compares: Vec<Compare>,
     /// The last write of each key.
-    writes: SortedMap<String, Write>,
+    writes: BTreeMap<String, Write>,
     bytes: usize,
 }
 

@@ -4,7 +4,7 @@ use crate::backup::{
     BACKUPS, JOBS, Job, JobStatus, PROMOTION, PULLERS, PullerReport, REPLICAS, Replica, STATUSES,
 };
 use crate::view::{ViewChange, id_after, parse, set};
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use wire::ImageId;
 use wire::control::KeyValue;
 
@@ -34,12 +34,12 @@ impl JobCopy {
 #[derive(Debug, Default)]
 pub struct BackupMap {
     /// The jobs that pull into this cluster; `None` for a record that cannot be read.
-    pub jobs: SortedMap<String, Option<Job>>,
-    pub statuses: SortedMap<String, JobStatus>,
+    pub jobs: BTreeMap<String, Option<Job>>,
+    pub statuses: BTreeMap<String, JobStatus>,
     /// The jobs that pull from this cluster.
-    pub pullers: SortedMap<String, PullerReport>,
+    pub pullers: BTreeMap<String, PullerReport>,
     /// The images that a job has pulled.
-    pub(crate) copies: SortedMap<ImageId, JobCopy>,
+    pub(crate) copies: BTreeMap<ImageId, JobCopy>,
     /// A promotion has begun, and is not finished.
     pub is_promoting: bool,
 }

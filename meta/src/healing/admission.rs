@@ -4,8 +4,8 @@ use super::ledger::{Ledger, Placed};
 use super::{has_vacancies, is_missing, vacancies};
 use crate::membership::protected_minimum;
 use crate::planted::Planted;
-use collections::SortedSet;
 use placement::Pool;
+use std::collections::BTreeSet;
 use wire::{PgId, SliceId};
 
 /// What was not admitted.
@@ -14,7 +14,7 @@ pub struct Admission {
     /// The PGs that keep a vacancy.
     pub degraded_pgs: usize,
     /// The slices that were too full.
-    pub blocked: SortedSet<SliceId>,
+    pub blocked: BTreeSet<SliceId>,
 }
 
 impl Ledger<'_> {

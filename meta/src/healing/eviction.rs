@@ -6,8 +6,8 @@ use crate::membership::protected_minimum;
 use crate::placing::rule_of;
 use crate::planted::Planted;
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use placement::{Pool, Settings, Spot, Topology, pgs_per_slice};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{NodeId, PgId, PoolId, SliceId};
 
 /// A copy that is given up.
@@ -78,16 +78,16 @@ struct Impairment {
     /// The most members that the loss can have taken from one PG.
     lost_members_max: usize,
     /// The nodes that have a slice that is missing.
-    nodes: SortedSet<NodeId>,
+    nodes: BTreeSet<NodeId>,
     /// The PGs that each slice would have if none were missing.
-    shares: SortedMap<SliceId, u64>,
+    shares: BTreeMap<SliceId, u64>,
 }
 
 struct EvictionRound {
     /// Also the slices that are missing.
     all: Topology,
-    impairments: SortedMap<PoolId, Impairment>,
-    evictions: SortedMap<PgId, Eviction>,
+    impairments: BTreeMap<PoolId, Impairment>,
+    evictions: BTreeMap<PgId, Eviction>,
 }
 
 impl Ledger<'_> {
@@ -100,7 +100,7 @@ impl Ledger<'_> {
 
         let all = view.topology().without(&view.emptied());
         let impaired = view.pools().values().filter_map(|pool| Some((pool.id, self.impairment(&all, pool)?)));
-        let mut round = EvictionRound { impairments: impaired.collect(), all, evictions: SortedMap::new() };
+        let mut round = EvictionRound { impairments: impaired.collect(), all, evictions: BTreeMap::new() };
         for &slice in pressed {
             self.relieve(slice, &mut round);
         }
@@ -131,7 +131,7 @@ impl Ledger<'_> {
 
     fn relieve(&mut self, slice: SliceId, round: &mut EvictionRound) {
         let view = self.view;
-        let mut counts: SortedMap<PoolId, u64> = SortedMap::new();
+        let mut counts: BTreeMap<PoolId, u64> = BTreeMap::new();
         let mut candidates = Vec::new();
         for pg in view.pgs_of_slice(slice).filter_map(|pg| Placed::of(view, pg)) {
             if pg.record.target.contains(&slice) {

@@ -2,8 +2,8 @@
 
 use super::{Occupancy, vacancies};
 use crate::view::{PgEntry, View};
-use collections::{SortedMap, SortedSet};
 use placement::{PgRecord, Pool, Settings, Topology};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::shard::Position;
 use wire::{OBJECT_BLOCKS, PgId, PoolId, SliceId};
 
@@ -15,11 +15,11 @@ pub struct Ledger<'a> {
     pub(super) room: &'a Topology,
     pub(super) occupancy: &'a Occupancy,
     /// The slices that a forecast takes for dead, although they serve.
-    lost: SortedSet<SliceId>,
+    lost: BTreeSet<SliceId>,
     /// It stands in for the PGs that have not been reported.
-    mean_pg_bytes: SortedMap<PoolId, u64>,
+    mean_pg_bytes: BTreeMap<PoolId, u64>,
     /// What comes, less what leaves.
-    change_bytes: SortedMap<SliceId, i64>,
+    change_bytes: BTreeMap<SliceId, i64>,
 }
 
 /// A PG with its record.
@@ -54,9 +54,9 @@ impl<'a> Ledger<'a> {
             view,
             room,
             occupancy,
-            lost: SortedSet::new(),
+            lost: BTreeSet::new(),
             mean_pg_bytes: means.collect(),
-            change_bytes: SortedMap::new(),
+            change_bytes: BTreeMap::new(),
         };
 
         for pg in view.pgs().keys().filter_map(|id| Placed::of(view, *id)) {
@@ -66,7 +66,7 @@ impl<'a> Ledger<'a> {
     }
 
     /// The same as if these slices had died. The room has to lack them, too.
-    pub fn without(self, lost: SortedSet<SliceId>) -> Self {
+    pub fn without(self, lost: BTreeSet<SliceId>) -> Self {
         Self { lost, ..self }
     }
 

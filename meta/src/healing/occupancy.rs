@@ -2,9 +2,9 @@
 
 use crate::reports::NodeReports;
 use crate::view::View;
-use collections::SortedMap;
 use placement::key::parse_pg_name;
 use placement::{NodeStats, PgStat, PgWord};
+use std::collections::BTreeMap;
 use wire::{Epoch, OBJECT_BYTES, PgId, PoolId, SliceId};
 
 #[derive(Clone, Copy, Debug)]
@@ -44,8 +44,8 @@ impl PgSize {
 /// A PG keeps its size through a change of its primary.
 #[derive(Clone, Debug, Default)]
 pub struct Occupancy {
-    pub(super) slices: SortedMap<SliceId, SliceUse>,
-    pub(super) pgs: SortedMap<PgId, PgSize>,
+    pub(super) slices: BTreeMap<SliceId, SliceUse>,
+    pub(super) pgs: BTreeMap<PgId, PgSize>,
 }
 
 impl Occupancy {

@@ -7,10 +7,10 @@ use crate::placing::rule_of;
 use crate::reports::NodeReports;
 use crate::scatter::{Caution, PgSizes};
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use placement::layout::Location;
 use placement::{FailureDomain, Pool, Spot, TOLERANCE_PERCENT, Topology, pgs_per_slice};
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::shard::Position;
 use wire::{DiskUuid, OBJECT_BLOCKS, PoolId, SliceId};
 
@@ -33,7 +33,7 @@ impl SafeLevel {
 /// A disk or a host that stands for all that are like it.
 struct Loss {
     domain: FailureDomain,
-    slices: SortedSet<SliceId>,
+    slices: BTreeSet<SliceId>,
 }
 
 /// What each slice would hold of one pool.
@@ -50,13 +50,13 @@ pub struct SafeFill {
     losses: Vec<Loss>,
     /// The pools that have been placed without the last of `losses`.
     shares: Vec<PoolShares>,
-    levels: SortedMap<PoolId, SafeLevel>,
+    levels: BTreeMap<PoolId, SafeLevel>,
 }
 
 impl SafeFill {
     /// `room` is `View::room`.
     pub fn new(view: &View, room: &Topology) -> Self {
-        Self { losses: distinct_losses(view, room), shares: Vec::new(), levels: SortedMap::new() }
+        Self { losses: distinct_losses(view, room), shares: Vec::new(), levels: BTreeMap::new() }
     }
 
     /// Takes one step. The last returns the result. `sizes_of` says what a pool holds.
@@ -66,7 +66,7 @@ impl SafeFill {
         room: &Topology,
         reports: &NodeReports,
         sizes_of: &dyn Fn(PoolId) -> PgSizes,
-    ) -> Option<SortedMap<PoolId, SafeLevel>> {
+    ) -> Option<BTreeMap<PoolId, SafeLevel>> {
         let Some(loss) = self.losses.last() else { return Some(std::mem::take(&mut self.levels)) };
 
         let last_placed = self.shares.last().map(|shares| shares.pool);
@@ -93,7 +93,7 @@ impl SafeFill {
             reports.slice(spot.node, spot.slice).map_or(spot.size_bytes, |stat| stat.size_bytes)
         };
         let limit = f64::from(view.settings().backfillfull_percent) / 100.0;
-        let mut free_bytes: SortedMap<SliceId, f64> = room
+        let mut free_bytes: BTreeMap<SliceId, f64> = room
             .spots()
             .iter()
             .map(|spot| (spot.slice, usable_bytes(spot) as f64 * limit / factor))
@@ -170,7 +170,7 @@ type HostShape<'a> = (Option<&'a Location>, Vec<(Option<&'a str>, u64)>);
 
 /// One host of each shape, and its largest disk of each class. Most clusters have few shapes, however many hosts they have.
 fn distinct_losses(view: &View, room: &Topology) -> Vec<Loss> {
-    let mut hosts: SortedMap<u32, Vec<&Spot>> = SortedMap::new();
+    let mut hosts: BTreeMap<u32, Vec<&Spot>> = BTreeMap::new();
     for spot in room.spots() {
         hosts.entry(spot.domain(FailureDomain::Host)).or_default().push(spot);
     }
@@ -178,7 +178,7 @@ fn distinct_losses(view: &View, room: &Topology) -> Vec<Loss> {
     let mut shapes: Vec<HostShape<'_>> = Vec::new();
     let mut losses = Vec::new();
     for spots in hosts.values() {
-        let mut sizes: SortedMap<(Option<&str>, DiskUuid), u64> = SortedMap::new();
+        let mut sizes: BTreeMap<(Option<&str>, DiskUuid), u64> = BTreeMap::new();
         for spot in spots {
             *sizes.entry((room.class(spot), spot.disk)).or_default() += spot.weighted_bytes();
         }

@@ -5,7 +5,7 @@ use crate::fixture::{Cluster, DISK_BYTES, PGS, POOL, Redundancy, THREE_COPIES, T
 use crate::problems::{Problem, ProblemKind, Severity};
 use crate::txn::forecast::Forecast;
 use crate::txn::format_bytes;
-use collections::SortedSet;
+use std::collections::BTreeSet;
 use wire::SliceId;
 
 const DEAD: SliceId = SliceId(30);
@@ -162,7 +162,7 @@ fn a_pressed_slice_gives_up_no_more_copies_than_take_it_back_to_the_limit_of_adm
             let mut others = cluster.view.pgs()[&pg].record.in_sync.clone();
             others.retain(|other| *other != SIBLING);
             assert_eq!(slice, SIBLING);
-            assert_eq!(SortedSet::from_iter(target), SortedSet::from_iter(others));
+            assert_eq!(BTreeSet::from_iter(target), BTreeSet::from_iter(others));
         }
     }
 }
@@ -201,8 +201,8 @@ fn a_pg_gives_up_one_copy_at_most_when_two_of_its_slices_are_pressed() {
     cluster.fill(48);
 
     let evictions = evictions(&cluster);
-    let slices: SortedSet<SliceId> = evictions.iter().map(|eviction| eviction.slice).collect();
-    let pgs: SortedSet<_> = evictions.iter().map(|eviction| eviction.pg).collect();
+    let slices: BTreeSet<SliceId> = evictions.iter().map(|eviction| eviction.slice).collect();
+    let pgs: BTreeSet<_> = evictions.iter().map(|eviction| eviction.pg).collect();
     assert_eq!(slices, [SliceId(21), SIBLING].into());
     assert_eq!(pgs.len(), evictions.len());
     assert!(evictions.iter().all(|eviction| eviction.target.len() == 2), "{evictions:?}");

@@ -2,9 +2,9 @@ use super::{Membership, protected_minimum};
 use crate::fixture::{Cluster, Redundancy, THREE_COPIES, TWO_PLUS_ONE, host_of};
 use crate::planted::Planted;
 use crate::view::View;
-use collections::SortedSet;
 use placement::layout::{self, Spread};
 use placement::{FailureDomain, PgRecord, Pool};
+use std::collections::BTreeSet;
 use wire::SliceId;
 
 const SUSPECT: SliceId = SliceId(30);
@@ -19,7 +19,7 @@ fn acting(cluster: &Cluster, record: &PgRecord) -> Vec<SliceId> {
 #[track_caller]
 fn assert_acting_hosts(cluster: &Cluster, hosts: &[u64]) {
     for record in cluster.records() {
-        let acting: SortedSet<u64> = acting(cluster, &record).into_iter().map(host_of).collect();
+        let acting: BTreeSet<u64> = acting(cluster, &record).into_iter().map(host_of).collect();
         assert_eq!(Vec::from_iter(acting), hosts, "{record:?}");
     }
 }

@@ -6,16 +6,16 @@
 use super::{Problem, ProblemKind, Scope, Subject};
 use crate::clock::OFF_MAX_MS;
 use crate::txn::format_seconds;
-use collections::SortedMap;
 use placement::{Node, NodeStats};
+use std::collections::BTreeMap;
 use wire::NodeId;
 
 const MINUTE_MS: u64 = 60_000;
 
 /// Returns a warning for each node whose wall clock is far from the median of the others.
 pub(super) fn skew_warnings(
-    nodes: &SortedMap<NodeId, Node>,
-    stats: &SortedMap<NodeId, NodeStats>,
+    nodes: &BTreeMap<NodeId, Node>,
+    stats: &BTreeMap<NodeId, NodeStats>,
 ) -> Vec<Problem> {
     let mut warnings = Vec::new();
     for (id, report) in stats {
@@ -71,7 +71,7 @@ mod tests {
             ..NodeStats::default()
         };
         let reports = (1..).map(NodeId).zip(off.iter().map(stats)).collect();
-        skew_warnings(&SortedMap::new(), &reports).into_iter().map(|problem| problem.sentence).collect()
+        skew_warnings(&BTreeMap::new(), &reports).into_iter().map(|problem| problem.sentence).collect()
     }
 
     #[test]
@@ -94,7 +94,7 @@ mod tests {
             assert_eq!(warnings(right), Vec::<String>::new(), "{right:?}");
         }
         // A report without a time is not compared.
-        let silent = SortedMap::from([(NodeId(1), NodeStats::default())]);
-        assert_eq!(skew_warnings(&SortedMap::new(), &silent), []);
+        let silent = BTreeMap::from([(NodeId(1), NodeStats::default())]);
+        assert_eq!(skew_warnings(&BTreeMap::new(), &silent), []);
     }
 }

@@ -5,18 +5,18 @@ use super::{LostRange, Problem, ProblemKind, Scope};
 use crate::txn::files::split_volume_name;
 use crate::txn::{counted, last_word, listed, pgs_of_image, plural, quoted, some_of, with_ancestors};
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use placement::files::{DATA_AT, Kind};
 use placement::layers::Lineage;
 use placement::losses::VolumeVerdict;
 use placement::restored::Damage;
 use placement::trouble::LostObject;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::layers::blocks;
 use wire::{BLOCK_BYTES, ImageId, Layer, OBJECT_BYTES, PgId, PoolId};
 
 /// Images that nodes cannot serve for lack of a record.
 pub(super) fn unreadable(view: &View) -> Vec<Problem> {
-    let unusable: SortedSet<&ImageId> = view.layers().seen.values().flat_map(|seen| &seen.unusable).collect();
+    let unusable: BTreeSet<&ImageId> = view.layers().seen.values().flat_map(|seen| &seen.unusable).collect();
     let what = "cannot be read: a key below /layers/ or /snapshots/ is missing or damaged";
     let advice = "put it back from a metadata backup";
 
@@ -30,7 +30,7 @@ pub(super) fn unreadable(view: &View) -> Vec<Problem> {
 
 /// Images with lost blocks that somebody can still read. The others are being freed.
 pub(super) fn lost_blocks(view: &View) -> Vec<Problem> {
-    let mut by_image: SortedMap<ImageId, Vec<&LostObject>> = SortedMap::new();
+    let mut by_image: BTreeMap<ImageId, Vec<&LostObject>> = BTreeMap::new();
     for object in view.troubles().lost.values().flat_map(|lost| &lost.objects) {
         by_image.entry(object.image).or_default().push(object);
     }
@@ -57,7 +57,7 @@ impl AffectedReaders {
             in_head.map(|object| object.index.saturating_mul(OBJECT_BYTES as u64)).collect();
         let head = !head_offsets.is_empty();
 
-        let mut layers = SortedSet::new();
+        let mut layers = BTreeSet::new();
         let mut snapshots = Vec::new();
         for snapshot in view.layers().snapshots_of(image).filter(|snapshot| reads_lost(&snapshot.lineage)) {
             layers.insert(snapshot.lineage.layer);
@@ -278,7 +278,7 @@ pub fn may_heal(view: &View, image: &placement::Image) -> bool {
 
 /// The offsets of the lost blocks in their image, in order and each once.
 fn lost_offsets(objects: &[&LostObject]) -> Vec<u64> {
-    let mut offsets = SortedSet::new();
+    let mut offsets = BTreeSet::new();
     for object in objects {
         let start = object.index.saturating_mul(OBJECT_BYTES as u64);
         for block in blocks(object.blocks) {
@@ -303,7 +303,7 @@ fn ranges_of(offsets: &[u64]) -> Vec<LostRange> {
 }
 
 /// The names of the images that descend from these snapshots of an image.
-fn descendants(view: &View, image: ImageId, snapshots: &SortedSet<Layer>) -> Vec<String> {
+fn descendants(view: &View, image: ImageId, snapshots: &BTreeSet<Layer>) -> Vec<String> {
     let is_child = |clone: &ImageId| {
         let parent = view.layers().of(*clone).and_then(|record| record.parent);
         parent.is_some_and(|parent| parent.image == image && snapshots.contains(&parent.layer))
@@ -340,13 +340,13 @@ pub(super) fn damaged(view: &View) -> impl Iterator<Item = Problem> {
 /// Clones that wait for another pool. That their own pool does not serve is said of the pool, and not of each image in it.
 pub(super) fn unavailable_parents(view: &View) -> Vec<Problem> {
     let down = super::work::down_pgs(view);
-    let troubled: SortedSet<PoolId> = down.iter().map(|pg| pg.pool).collect();
+    let troubled: BTreeSet<PoolId> = down.iter().map(|pg| pg.pool).collect();
     if troubled.is_empty() {
         return Vec::new();
     }
 
     // Thousands of clones may have one parent, whose placement groups are computed once.
-    let mut awaited: SortedMap<(ImageId, u64), Vec<PgId>> = SortedMap::new();
+    let mut awaited: BTreeMap<(ImageId, u64), Vec<PgId>> = BTreeMap::new();
     let mut problems = Vec::new();
     let clones = view.layers().all().filter(|record| record.parent.is_some());
     for clone in clones.filter_map(|record| view.image_records().get(&record.image)).filter(|it| !it.removing)

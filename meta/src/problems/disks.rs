@@ -7,8 +7,8 @@ use crate::names::slice_name;
 use crate::txn::disks::{PENDING_REPLACEMENT, slices_of};
 use crate::txn::{counted, format_bytes, format_millis};
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use placement::{DiskFailure, PgRecord, Settings, SliceStat};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{DiskUuid, SliceId};
 
 /// A disk gets a note if it is this many percentage points fuller than its class.
@@ -271,10 +271,10 @@ pub fn merge_sources<'a>(
     view: &View,
     disks: &'a [DiskStatus],
     records: impl IntoIterator<Item = &'a PgRecord>,
-    excluded: &SortedSet<SliceId>,
+    excluded: &BTreeSet<SliceId>,
 ) -> Vec<MergeSource<'a>> {
     let merged = records.into_iter().flat_map(|record| record.in_sync.iter().chain(&record.merging));
-    let mut copies: SortedMap<SliceId, usize> = SortedMap::new();
+    let mut copies: BTreeMap<SliceId, usize> = BTreeMap::new();
     for slice in merged.filter(|slice| !excluded.contains(slice)) {
         *copies.entry(*slice).or_default() += 1;
     }
@@ -294,6 +294,6 @@ fn blocked_merges(view: &View, disks: &[DiskStatus]) -> Vec<Problem> {
     let records = view.pgs().values().map(|entry| &entry.record);
     let waiting = records.filter(|record| record.primary.is_none() && !record.merging.is_empty());
 
-    let sources = merge_sources(view, disks, waiting, &SortedSet::new());
+    let sources = merge_sources(view, disks, waiting, &BTreeSet::new());
     sources.iter().filter(|source| !source.is_up).map(MergeSource::as_problem).collect()
 }

@@ -18,10 +18,9 @@ use crate::txn::votes::Roster;
 use crate::txn::{AdminError, Keys};
 use crate::usage::UsageReport;
 use crate::view::View;
-use collections::SortedMap;
 use placement::{Pool, Topology};
 use serde::{Deserialize, Serialize};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use wire::{NodeId, PgId, PoolId};
 
@@ -71,15 +70,15 @@ pub struct Assessment {
     /// The worst come first, and each cause stands before its consequences.
     #[serde(with = "super::transfer")]
     pub problems: Vec<Problem>,
-    pub pgs: SortedMap<PoolId, PgTally>,
+    pub pgs: BTreeMap<PoolId, PgTally>,
     /// The result of `View::provisioned`.
-    pub provisioned: SortedMap<PoolId, u64>,
+    pub provisioned: BTreeMap<PoolId, u64>,
     /// The space of the pools that lie on some open slice.
-    pub spaces: SortedMap<PoolId, PoolSpace>,
+    pub spaces: BTreeMap<PoolId, PoolSpace>,
     /// How many more placement groups each pool should have that has far too few.
-    pub lacking_pgs: SortedMap<PoolId, u32>,
+    pub lacking_pgs: BTreeMap<PoolId, u32>,
     /// What the pools may hold of which some loss can be healed.
-    pub safe_levels: SortedMap<PoolId, SafeLevel>,
+    pub safe_levels: BTreeMap<PoolId, SafeLevel>,
     /// How well each backup job protects its images.
     pub backups: Vec<BackupSummary>,
     /// The drains that have not ended.

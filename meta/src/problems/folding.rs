@@ -1,8 +1,8 @@
 //! The order of the list: the worst first, and each cause directly before its consequences.
 
 use super::{Problem, ProblemKind, Severity};
-use collections::SortedMap;
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 /// The longest chain of causes that is followed: a client waits for a pool, which waits for a node, whose rack is down.
 const CHAIN_MAX: usize = 8;
@@ -17,8 +17,8 @@ pub(super) fn fold(mut problems: Vec<Problem>) -> Vec<Problem> {
     let roots = find_roots(&problems);
 
     // A group takes the place of its first member, which is its worst.
-    let mut places = SortedMap::new();
-    let mut groups: SortedMap<usize, Vec<Problem>> = SortedMap::new();
+    let mut places = BTreeMap::new();
+    let mut groups: BTreeMap<usize, Vec<Problem>> = BTreeMap::new();
     for (index, (problem, root)) in problems.into_iter().zip(roots).enumerate() {
         let place = *places.entry(root).or_insert(index);
         let group = groups.entry(place).or_default();
@@ -42,7 +42,7 @@ pub(super) fn fold(mut problems: Vec<Problem>) -> Vec<Problem> {
 /// For each problem, the index of its first cause, or else its own. A note explains nothing, as it may not be shown.
 fn find_roots(problems: &[Problem]) -> Vec<usize> {
     let faults = problems.iter().enumerate().filter(|(_, problem)| problem.severity > Severity::Note);
-    let indices: SortedMap<_, usize> =
+    let indices: BTreeMap<_, usize> =
         faults.map(|(index, problem)| ((problem.kind, problem.subject.scope), index)).collect();
 
     let cause_of = |index: &usize| {
@@ -62,7 +62,7 @@ pub struct Abridged<'a> {
 
 /// Chooses from a folded list so that a thousand problems of one kind do not hide the only one of another.
 pub fn abridge(problems: &[Problem]) -> Abridged<'_> {
-    let mut counts: SortedMap<ProblemKind, usize> = SortedMap::new();
+    let mut counts: BTreeMap<ProblemKind, usize> = BTreeMap::new();
     let mut ranked = Vec::new();
     for (index, problem) in
         problems.iter().enumerate().filter(|(_, problem)| problem.severity > Severity::Note)
@@ -73,7 +73,7 @@ pub fn abridge(problems: &[Problem]) -> Abridged<'_> {
     }
     ranked.sort_by_key(|(rank, ..)| *rank);
 
-    let mut shown = SortedMap::new();
+    let mut shown = BTreeMap::new();
     for &(_, index, problem) in &ranked {
         let unshown_cause = problem.cause.filter(|cause| !shown.contains_key(cause));
         if shown.len() + usize::from(unshown_cause.is_some()) < SHOWN_MAX {

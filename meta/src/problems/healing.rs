@@ -7,8 +7,8 @@ use crate::space::PoolSpace;
 use crate::txn::spread::Domain;
 use crate::txn::{counted, format_bytes};
 use crate::view::View;
-use collections::SortedSet;
 use placement::{PgRecord, Pool, Spot, Topology};
+use std::collections::BTreeSet;
 use wire::PgId;
 
 /// A vacancy waits for space if a slice has no room for this many of the largest missing copy, or of an average one. Otherwise the director is about to fill it.
@@ -78,7 +78,7 @@ impl<'a> Withheld<'a> {
             Domain::Above(level) => usable.label(spot, level),
         };
 
-        let names: SortedSet<&str> = usable.spots().iter().filter_map(name_of).collect();
+        let names: BTreeSet<&str> = usable.spots().iter().filter_map(name_of).collect();
         if names.len() * usize::from(per_domain) > self.pool.copies.into() {
             return None;
         }

@@ -5,15 +5,15 @@ use super::{LostRange, Problem, ProblemKind};
 use crate::txn::files::split_volume_name;
 use crate::txn::{listed, some_of};
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use placement::late::{LateCopy, ObjectList};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, OBJECT_BYTES, PgId};
 
 /// The listed objects of one image.
 #[derive(Default)]
 pub struct AffectedRanges {
-    indexes: SortedSet<u64>,
-    pgs: SortedSet<PgId>,
+    indexes: BTreeSet<u64>,
+    pgs: BTreeSet<PgId>,
     has_unlisted: bool,
 }
 
@@ -23,8 +23,8 @@ impl AffectedRanges {
         view: &View,
         pgs: impl IntoIterator<Item = PgId>,
         list_of: fn(&LateCopy) -> &ObjectList,
-    ) -> SortedMap<ImageId, Self> {
-        let mut images: SortedMap<ImageId, Self> = SortedMap::new();
+    ) -> BTreeMap<ImageId, Self> {
+        let mut images: BTreeMap<ImageId, Self> = BTreeMap::new();
         for pg in pgs {
             for list in view.troubles().late_copies(pg).map(list_of) {
                 for object in &list.objects {

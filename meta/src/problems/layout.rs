@@ -4,9 +4,9 @@ use super::{Problem, ProblemKind, Scope, Subject};
 use crate::txn::layout::HARD_DISKS;
 use crate::txn::{listed, plural};
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use placement::layout::{Layout, Level, Spread};
 use placement::{Pool, Topology};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::NodeId;
 
 /// Notes on the disks and hosts that pools leave unused, and on pools that mix hard disks with faster ones.
@@ -46,8 +46,8 @@ pub fn of_layout(view: &View) -> Vec<Problem> {
 /// Notes on the domains of the level `inner` in which only some nodes have a label for `outer`. Such a layout is not refused,
 /// because hosts are labelled one by one.
 fn partial_label_notes(layout: &Layout, inner: Level, outer: Level) -> Vec<Problem> {
-    let mut outer_labels: SortedMap<&String, &String> = SortedMap::new();
-    let mut unlabelled_nodes: SortedMap<&String, Vec<String>> = SortedMap::new();
+    let mut outer_labels: BTreeMap<&String, &String> = BTreeMap::new();
+    let mut unlabelled_nodes: BTreeMap<&String, Vec<String>> = BTreeMap::new();
     for (node, location) in &layout.nodes {
         let Some(inner_label) = location.get(&inner) else { continue };
         if let Some(outer_label) = location.get(&outer) {
@@ -74,7 +74,7 @@ fn partial_label_notes(layout: &Layout, inner: Level, outer: Level) -> Vec<Probl
 fn unlabelled_nodes_note(topology: &Topology, spreads: &[Spread], level: Level) -> Option<Problem> {
     let unlabelled = topology.only(|spot| topology.label(spot, level).is_none());
 
-    let mut nodes: SortedSet<NodeId> = SortedSet::new();
+    let mut nodes: BTreeSet<NodeId> = BTreeSet::new();
     for spot in unlabelled.spots() {
         let class = topology.class(spot);
         if spreads.iter().any(|spread| spread.level == Some(level) && spread.takes(class)) {

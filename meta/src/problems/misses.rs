@@ -7,9 +7,9 @@ use crate::client_misses::summarize;
 use crate::names::{name_of, node_name};
 use crate::txn::some_of;
 use crate::view::View;
-use collections::SortedMap;
 use placement::connectivity::LinkFault;
 use placement::stalls::{ClientMiss, MissTarget, Reporter};
+use std::collections::BTreeMap;
 use wire::NodeId;
 
 pub(super) fn check(&Facts { view, .. }: &Facts) -> Vec<Problem> {
@@ -89,7 +89,7 @@ fn of_client(view: &View, ClientMiss { reporter, miss }: &ClientMiss) -> Problem
 
 /// The nodes that several hosts miss. If nodes report a faulty link of it too, the leader's verdict says which side is to blame.
 fn unreachable_nodes(view: &View, misses: &[ClientMiss]) -> Vec<Problem> {
-    let mut by_node: SortedMap<NodeId, Vec<&ClientMiss>> = SortedMap::new();
+    let mut by_node: BTreeMap<NodeId, Vec<&ClientMiss>> = BTreeMap::new();
     for entry in misses.iter().filter(|entry| entry.reporter.restricted_key.is_none()) {
         if let Some(node) = entry.miss.target.node() {
             by_node.entry(node).or_default().push(entry);

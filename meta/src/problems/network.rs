@@ -5,9 +5,9 @@ use super::{Facts, Problem, ProblemKind, Scope, Subject};
 use crate::names::{node_name, tcp_ports};
 use crate::txn::{counted, format_seconds, some_of};
 use crate::view::View;
-use collections::SortedMap;
 use placement::PgRecord;
 use placement::connectivity::{EVIDENCE_LINKS_MAX, Evidence, Exclusion, FaultyLink, LinkFault, LinkPath};
+use std::collections::BTreeMap;
 use wire::{NodeId, SliceId};
 
 const RECOVERY_ADVICE: &str =
@@ -185,7 +185,7 @@ fn partition(view: &View) -> Option<Problem> {
         return None;
     }
 
-    let mut cuts = SortedMap::new();
+    let mut cuts = BTreeMap::new();
     for (&reporter, report) in view.connectivity.reports() {
         for (&peer, measured) in report.peers.iter().filter(|(_, measured)| measured.fault.is_cut()) {
             let link = FaultyLink { reporter, peer, fault: measured.fault, path: measured.path };

@@ -7,10 +7,10 @@
 use super::work;
 use crate::backup::problems::{jobs as backup_jobs, sends};
 use crate::view::View;
-use collections::SortedSet;
 use placement::ImagePools;
 use placement::late::LateCopies;
 use placement::layers::Layers;
+use std::collections::BTreeSet;
 use wire::{ImageId, PoolId};
 
 /// With more notable images than this, selecting them would be a long step for a node, and save its caller little.
@@ -18,12 +18,12 @@ const NOTABLE_MAX: usize = 8_192;
 
 /// The images that have a problem or may be named by one, and all volumes, with their ancestors. `None` if they are too many, and
 /// while restored metadata is unconfirmed, which concerns every image.
-pub fn notable_images(view: &View, date_ms: u64) -> Option<SortedSet<ImageId>> {
+pub fn notable_images(view: &View, date_ms: u64) -> Option<BTreeSet<ImageId>> {
     if view.holdings().restored.is_some() {
         return None;
     }
 
-    let with_clones = SortedSet::from_iter(with_lost_blocks(view).chain(awaiting_other_pools(view)));
+    let with_clones = BTreeSet::from_iter(with_lost_blocks(view).chain(awaiting_other_pools(view)));
     let descendants = with_clones.iter().flat_map(|image| view.layers().descendants(*image));
     let volumes = view.volume_images().iter().copied();
     let found = volumes
@@ -35,7 +35,7 @@ pub fn notable_images(view: &View, date_ms: u64) -> Option<SortedSet<ImageId>> {
         .chain(backup_jobs::unsent_images(view))
         .chain(sends::failing_images(view));
 
-    let mut images = SortedSet::new();
+    let mut images = BTreeSet::new();
     for image in found {
         images.insert(image);
         images.extend(view.layers().ancestors(image));
@@ -52,7 +52,7 @@ fn with_lost_blocks(view: &View) -> impl Iterator<Item = ImageId> {
 
 /// The clones whose parents lie in another pool, which does not serve completely.
 fn awaiting_other_pools(view: &View) -> Vec<ImageId> {
-    let troubled: SortedSet<PoolId> = work::down_pgs(view).iter().map(|pg| pg.pool).collect();
+    let troubled: BTreeSet<PoolId> = work::down_pgs(view).iter().map(|pg| pg.pool).collect();
     if troubled.is_empty() {
         return Vec::new();
     }

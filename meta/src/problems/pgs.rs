@@ -5,8 +5,8 @@ use super::{Problem, ProblemKind, Scope, Subject};
 use crate::pg_tally::PgTally;
 use crate::txn::{counted, quoted};
 use crate::view::View;
-use collections::SortedSet;
 use placement::Pool;
+use std::collections::BTreeSet;
 use wire::{NodeId, SliceId};
 
 pub(super) fn check(view: &View, pool: &Pool, tally: &PgTally) -> Vec<Problem> {
@@ -91,8 +91,8 @@ fn worst_condition(view: &View, pool: &Pool, tally: &PgTally) -> Option<Problem>
 }
 
 /// Names the nodes and disks of slices that do not serve as the possible causes of a problem.
-pub(super) fn blame(view: &View, mut problem: Problem, slices: &SortedSet<SliceId>) -> Problem {
-    let nodes: SortedSet<NodeId> = slices.iter().filter_map(|slice| Some(view.home(*slice)?.node)).collect();
+pub(super) fn blame(view: &View, mut problem: Problem, slices: &BTreeSet<SliceId>) -> Problem {
+    let nodes: BTreeSet<NodeId> = slices.iter().filter_map(|slice| Some(view.home(*slice)?.node)).collect();
     for node in nodes.iter().filter_map(|node| view.nodes().get(node)) {
         problem = problem
             .caused_by(ProblemKind::NodeDown, Scope::Node(node.id))

@@ -12,8 +12,8 @@ use crate::txn::forecast::NodeReports;
 use crate::txn::spread::Domain;
 use crate::txn::{counted, format_bytes, last_word, quoted};
 use crate::view::View;
-use collections::SortedSet;
 use placement::{PgRecord, Pool, Topology};
+use std::collections::BTreeSet;
 use wire::{DiskUuid, SliceId};
 
 /// A deep scrub is overdue after two intervals and this long, in milliseconds: one that has begun needs time to end.
@@ -58,7 +58,7 @@ fn unplaceable(view: &View, reports: &NodeReports, room: &Topology, pool: &Pool)
 
     // Nor is a full file system, beneath disks that are sound.
     let disks = disk_status::of_cluster(view, reports);
-    let cramped: SortedSet<DiskUuid> =
+    let cramped: BTreeSet<DiskUuid> =
         disks.iter().filter(|disk| disk.lacks_space()).map(|disk| disk.disk).collect();
     let with_room = all.only(|spot| room.spot(spot.slice).is_some() || cramped.contains(&spot.disk));
     if let Some(&disk) = cramped.first().filter(|_| fits(&with_room, pool).is_ok()) {
@@ -182,7 +182,7 @@ fn unscrubbed(view: &View, pool: &Pool, now_ms: u64) -> Option<Problem> {
 /// A pool whose rule dates from a smaller cluster, unless its owner wants it so.
 fn unprotected(view: &View, room: &Topology, pool: &Pool) -> Option<Problem> {
     let with_disks = || view.nodes().values().filter(|node| !node.disks.is_empty());
-    let hosts = with_disks().map(|node| &node.host).collect::<SortedSet<_>>().len();
+    let hosts = with_disks().map(|node| &node.host).collect::<BTreeSet<_>>().len();
     let disks: usize = with_disks().map(|node| node.disks.len()).sum();
     let name = last_word(&pool.name);
 

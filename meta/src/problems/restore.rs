@@ -5,8 +5,8 @@ use crate::date::date;
 use crate::restored::{ConfirmBlocker, OmittedRecords, PendingRestore};
 use crate::txn::{listed, names_of_images_in};
 use crate::view::View;
-use collections::SortedMap;
 use placement::restored::{Doubt, Restored};
+use std::collections::BTreeMap;
 
 pub struct UnconfirmedRestore {
     /// A description of the source of the metadata.
@@ -64,7 +64,7 @@ pub(super) fn check(facts: &Facts) -> Vec<Problem> {
 
 /// One warning for each reason to doubt the contents of images. Images that are marked as damaged are reported elsewhere.
 fn suspect_image_warnings(view: &View, restored: &Restored) -> Vec<String> {
-    let mut images_by_doubt: SortedMap<Doubt, Vec<&str>> = SortedMap::new();
+    let mut images_by_doubt: BTreeMap<Doubt, Vec<&str>> = BTreeMap::new();
     for (id, doubt) in &restored.doubts {
         if let Some(image) = view.image_records().get(id)
             && image.damaged.is_none()

@@ -5,9 +5,9 @@ use crate::names::display_name;
 use crate::services::Record;
 use crate::txn::some_of;
 use crate::view::View;
-use collections::SortedSet;
 use placement::Image;
 use placement::files::{FsOptions, Kind};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 pub(super) fn check(&Facts { view, .. }: &Facts) -> Vec<Problem> {
@@ -120,7 +120,7 @@ fn missing_protocol(address: IpAddr, holder: &Record, protocol: &str) -> Problem
 
 fn differing_nfs_ports(view: &View, address: IpAddr) -> Option<Problem> {
     let servers = view.files.records.values().filter(|record| record.has_nfs_at(address));
-    let ports: SortedSet<u16> =
+    let ports: BTreeSet<u16> =
         servers.filter_map(|record| record.service.nfs).map(|nfs| nfs.port()).collect();
     if ports.len() <= 1 {
         return None;
@@ -135,7 +135,7 @@ fn differing_nfs_ports(view: &View, address: IpAddr) -> Option<Problem> {
 
 fn differing_tls(view: &View, address: IpAddr) -> Option<Problem> {
     let servers = view.files.records.values().filter(|record| record.has_s3_at(address));
-    let settings: SortedSet<bool> =
+    let settings: BTreeSet<bool> =
         servers.filter_map(|record| record.s3.as_ref()).map(|s3| s3.is_tls).collect();
     if settings.len() <= 1 {
         return None;

@@ -4,17 +4,17 @@ use super::{Problem, ProblemKind, Scope};
 use crate::date::date;
 use crate::txn::{counted, last_word, listed, pgs_of_image, plural, quoted, with_ancestors};
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use placement::layers::SNAPSHOTS_MAX;
 use placement::trouble::{Job, Stall};
 use placement::{Image, ImageState, PgRecord};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, PgId};
 
 /// A schedule is overdue after two periods and this long, in milliseconds: a change of leader is no reason.
 const SCHEDULE_SLACK_MS: u64 = 60_000;
 
 /// The leader's jobs, and whether each has a `Stall` on record.
-pub type Jobs = SortedMap<(ImageId, Job), bool>;
+pub type Jobs = BTreeMap<(ImageId, Job), bool>;
 
 /// The jobs that the records ask for. One that is over and has left a `Stall` is among them: its last step deletes that.
 pub fn jobs(view: &View) -> Jobs {
@@ -108,7 +108,7 @@ pub fn wait_of(view: &View, image: &Image, job: Job) -> Option<JobBlocker> {
 }
 
 /// The placement groups that have no primary. A hand-over does not count, unless too few members are left to take over.
-pub(super) fn down_pgs(view: &View) -> SortedSet<PgId> {
+pub(super) fn down_pgs(view: &View) -> BTreeSet<PgId> {
     let pgs = view.pgs().iter().filter(|(pg, entry)| is_down(view, **pg, &entry.record));
     pgs.map(|(pg, _)| *pg).collect()
 }
@@ -127,7 +127,7 @@ pub fn is_down(view: &View, pg: PgId, record: &PgRecord) -> bool {
     record.primary_session.is_none() || is_below_minimum || lacks_shards
 }
 
-fn wait_among(view: &View, down: &SortedSet<PgId>, image: &Image, job: Job) -> Option<JobBlocker> {
+fn wait_among(view: &View, down: &BTreeSet<PgId>, image: &Image, job: Job) -> Option<JobBlocker> {
     let stall = view.troubles().stalls.get(&(image.id, job)).cloned();
     if job == Job::Import {
         return stall.map(JobBlocker::Stall);
@@ -137,7 +137,7 @@ fn wait_among(view: &View, down: &SortedSet<PgId>, image: &Image, job: Job) -> O
     }
 
     let unshrunk = Image { size_bytes: image.shrinking_from.unwrap_or(image.size_bytes), ..image.clone() };
-    let mut needed = SortedSet::new();
+    let mut needed = BTreeSet::new();
     for ancestor in with_ancestors(view, unshrunk) {
         if down.iter().any(|pg| ancestor.pools().contains(pg.pool)) {
             needed.extend(pgs_of_image(view, &ancestor));

@@ -2,7 +2,6 @@
 
 use super::join::Grant;
 use super::{AdminError, Keys, NAME_BYTES_MAX, TxnBuilder, check_name, find_pool, put, some_of, tenants};
-use collections::SortedSet;
 use placement::access::{
     ACCESS, KEY_PATTERNS_MAX, KEY_SECRETS_MAX, KEYS, KEYS_MAX, KeyRecord, KeySecret, SECRET_CHANGE,
     SECRETS_KEPT, SecretChange, SecretStep, key_of, use_of,
@@ -10,6 +9,7 @@ use placement::access::{
 use placement::quotas::Account;
 use placement::tenants::{SEPARATOR, mark_of, suspension_of};
 use placement::{files, key};
+use std::collections::BTreeSet;
 use thiserror::Error;
 use wire::NodeId;
 use wire::access::{Clients, Policy, Rights, SecretId};
@@ -265,7 +265,7 @@ pub fn add_secret(
     keys: &Keys,
     name: &str,
     secret: KeySecret,
-    unused: &SortedSet<SecretId>,
+    unused: &BTreeSet<SecretId>,
 ) -> Result<(KeyRecord, MetaRequest), AdminError> {
     let mut record = find_key(keys, name)?;
     while record.secrets.len() >= KEY_SECRETS_MAX {
@@ -397,10 +397,10 @@ mod tests {
         let mut keys = Keys::default().after(&secure(&Keys::default()).unwrap());
         keys = keys.after(&create_key(&keys, "k", &Rights::default(), secret(1)).unwrap().1);
         for number in 2..=4 {
-            keys = keys.after(&add_secret(&keys, "k", secret(number), &SortedSet::new()).unwrap().1);
+            keys = keys.after(&add_secret(&keys, "k", secret(number), &BTreeSet::new()).unwrap().1);
         }
 
-        let refused = add_secret(&keys, "k", secret(5), &SortedSet::new()).unwrap_err();
+        let refused = add_secret(&keys, "k", secret(5), &BTreeSet::new()).unwrap_err();
         assert_eq!(refused, AccessRefusal::TooManySecrets("k".into()).into());
         let unused = [3, 2].map(|number| secret(number).verifier.id).into();
         assert_eq!(add_secret(&keys, "k", secret(5), &unused).unwrap().0.secrets, [1, 3, 4, 5].map(secret));

@@ -3,10 +3,10 @@
 use super::pool_losses::count_loss_in;
 use super::{AdminError, Keys, losses, put};
 use crate::view::View;
-use collections::SortedSet;
 use placement::losses::VOLUME_LOSSES;
 use placement::{Disk, DiskRecord, PgRecord, Retired, key};
 use reactor::invariant::OrBug;
+use std::collections::BTreeSet;
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{DiskUuid, Epoch, PgId, SliceId};
 
@@ -35,7 +35,7 @@ impl LossRisk {
     pub fn assess(
         keys: &Keys,
         view: &View,
-        slices: &SortedSet<SliceId>,
+        slices: &BTreeSet<SliceId>,
         retirement: &Retired,
     ) -> Result<Self, AdminError> {
         // No PG has a record yet, so any slice may have the last copy of one.
@@ -65,7 +65,7 @@ impl LossRisk {
 
 /// The complete copies that a PG has up without these slices; `None` if it does not use them. In a coded pool N shards count as the
 /// first copy, and each further shard as another.
-fn copies_left(view: &View, pg: PgId, record: &PgRecord, slices: &SortedSet<SliceId>) -> Option<usize> {
+fn copies_left(view: &View, pg: PgId, record: &PgRecord, slices: &BTreeSet<SliceId>) -> Option<usize> {
     if may_have_newest(view, pg, record, slices) {
         return Some(0);
     }
@@ -83,7 +83,7 @@ fn copies_left(view: &View, pg: PgId, record: &PgRecord, slices: &SortedSet<Slic
 }
 
 /// Whether one of these slices is out of sync and may yet hold the newest that is left of a PG, or a block or shard that it lacks.
-fn may_have_newest(view: &View, pg: PgId, record: &PgRecord, slices: &SortedSet<SliceId>) -> bool {
+fn may_have_newest(view: &View, pg: PgId, record: &PgRecord, slices: &BTreeSet<SliceId>) -> bool {
     if record.merging.iter().chain(&record.former).any(|slice| slices.contains(slice)) {
         return true;
     }
@@ -108,9 +108,9 @@ pub fn accept_disk(keys: &Keys, disk: DiskUuid) -> Result<(Vec<PgId>, MetaReques
     let view = keys.view()?;
     let (record, _) = view.disk(disk).ok_or_else(|| unknown(disk))?;
 
-    let slices: SortedSet<SliceId> = slices_of(&view, disk).collect();
+    let slices: BTreeSet<SliceId> = slices_of(&view, disk).collect();
     let mut alone = Vec::new();
-    let mut pools = SortedSet::new();
+    let mut pools = BTreeSet::new();
     for (pg, entry) in view.pgs() {
         let is_alone = !view.scheme(pg.pool).suffice(&entry.record, |slice| !slices.contains(&slice));
         if is_alone {
@@ -199,11 +199,11 @@ pub(super) fn retire(
     retirement: &Retired,
     risk: &mut LossRisk,
 ) -> Result<RetirePlan, AdminError> {
-    let slices: SortedSet<SliceId> = disks.iter().flat_map(|disk| slices_of(view, *disk)).collect();
+    let slices: BTreeSet<SliceId> = disks.iter().flat_map(|disk| slices_of(view, *disk)).collect();
     let stays =
         |slice: SliceId| !slices.contains(&slice) && !view.gone().has(slice) && view.home(slice).is_some();
 
-    let mut lost = SortedSet::new();
+    let mut lost = BTreeSet::new();
     for pg in &risk.endangered {
         let survives =
             view.pgs().get(pg).is_some_and(|entry| view.scheme(pg.pool).suffice(&entry.record, stays));
@@ -252,11 +252,11 @@ pub(super) fn retire(
 fn forgotten_disks(
     keys: &Keys,
     view: &View,
-    pgs: &SortedSet<PgId>,
-    retiring: &SortedSet<SliceId>,
+    pgs: &BTreeSet<PgId>,
+    retiring: &BTreeSet<SliceId>,
 ) -> Vec<DiskUuid> {
     let in_sync = pgs.iter().filter_map(|pg| view.pgs().get(pg)).flat_map(|entry| &entry.record.in_sync);
-    let mut awaited: SortedSet<SliceId> = in_sync.copied().collect();
+    let mut awaited: BTreeSet<SliceId> = in_sync.copied().collect();
     awaited
         .retain(|slice| view.home(*slice).is_none() && !view.gone().has(*slice) && !retiring.contains(slice));
 

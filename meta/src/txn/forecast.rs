@@ -5,10 +5,10 @@ use crate::healing::{Ledger, Occupancy};
 use crate::placing::{assigner_of, fits};
 pub use crate::reports::NodeReports;
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use placement::{NodeStats, Pool, Topology, key};
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use wire::control::MetaRequest;
 use wire::{DiskUuid, NodeId, OBJECT_BLOCKS, PgId, SliceId};
@@ -19,7 +19,7 @@ pub const FILL_BYTES_PER_SECOND: u64 = 100 << 20;
 impl NodeReports {
     /// Reads `key::STATS`. A node that is primary of very many PGs reports in several pieces.
     pub fn of(keys: &Keys) -> Result<Self, AdminError> {
-        let mut whole: SortedMap<NodeId, NodeStats> = SortedMap::new();
+        let mut whole: BTreeMap<NodeId, NodeStats> = BTreeMap::new();
         for name in keys.names(key::STATS) {
             let Some(mut piece) = keys.get::<NodeStats>(name)? else { continue };
             let Some(node) = name.split('+').next().and_then(key::parse_node) else { continue };
@@ -53,7 +53,7 @@ pub struct Forecast {
     pub too_full: Option<(NodeId, u64)>,
     /// All nodes with such a slice, each with the percent of its fullest.
     #[serde(skip)]
-    pub too_full_nodes: SortedMap<NodeId, u64>,
+    pub too_full_nodes: BTreeMap<NodeId, u64>,
 }
 
 impl Forecast {
@@ -65,11 +65,11 @@ impl Forecast {
 
     /// The forecast for the map as it is.
     pub fn now(view: &View, reports: &NodeReports) -> Self {
-        Self::without(view, reports, &SortedSet::new())
+        Self::without(view, reports, &BTreeSet::new())
     }
 
     /// The forecast if these slices were lost for good.
-    pub fn without(view: &View, reports: &NodeReports, lost: &SortedSet<SliceId>) -> Self {
+    pub fn without(view: &View, reports: &NodeReports, lost: &BTreeSet<SliceId>) -> Self {
         let room = Arc::new(view.room().only(|spot| !lost.contains(&spot.slice)));
         let occupancy = Occupancy::of(reports);
         let ledger = Ledger::new(view, &room, &occupancy).without(lost.clone());
@@ -79,9 +79,9 @@ impl Forecast {
             room: &room,
             unlimited: ledger.clone(),
             ledger,
-            receivers: SortedSet::new(),
+            receivers: BTreeSet::new(),
             object_bytes: reports.object_bytes(),
-            incoming_bytes: SortedMap::new(),
+            incoming_bytes: BTreeMap::new(),
             limited_bytes: 0,
             forecast: Self::default(),
         };
@@ -102,11 +102,11 @@ struct Forecaster<'a> {
     /// It has all that placement wants.
     unlimited: Ledger<'a>,
     /// The slices that are to get one of those.
-    receivers: SortedSet<SliceId>,
+    receivers: BTreeSet<SliceId>,
     /// The size of the average object, for PGs that report no bytes.
     object_bytes: u64,
     /// What each slice is to receive.
-    incoming_bytes: SortedMap<SliceId, u64>,
+    incoming_bytes: BTreeMap<SliceId, u64>,
     /// What counts against `recovery_rate`: each copy, and the data of a coded PG once.
     limited_bytes: u64,
     forecast: Forecast,
@@ -196,7 +196,7 @@ impl Forecaster<'_> {
         let too_full = self.forecast.too_full_nodes.iter().map(|(node, percent)| (*node, *percent));
         self.forecast.too_full = too_full.max_by_key(|(_, percent)| *percent);
 
-        let mut by_disk: SortedMap<DiskUuid, u64> = SortedMap::new();
+        let mut by_disk: BTreeMap<DiskUuid, u64> = BTreeMap::new();
         for (slice, bytes) in self.incoming_bytes {
             if let Some(spot) = self.room.spot(slice) {
                 *by_disk.entry(spot.disk).or_default() += bytes;

@@ -7,11 +7,11 @@ pub use token::{Grant, Token};
 use super::votes::Roster;
 use super::{AdminError, Keys, put, reads_map, unconditional};
 use crate::view::View;
-use collections::SortedMap;
 use placement::access::ACCESS;
 use placement::key;
 use placement::layout::{LAYOUT, Location};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use thiserror::Error;
 use wire::control::{MetaRequest, Write};
@@ -178,8 +178,8 @@ fn check_token(keys: &Keys, view: &View, token: Token, now_ms: u64) -> Result<Gr
 }
 
 /// The nodes that are registered, and those that have joined and not started yet.
-pub(super) fn known_nodes(keys: &Keys, view: &View) -> Result<SortedMap<NodeId, HostIdentity>, AdminError> {
-    let mut known = SortedMap::new();
+pub(super) fn known_nodes(keys: &Keys, view: &View) -> Result<BTreeMap<NodeId, HostIdentity>, AdminError> {
+    let mut known = BTreeMap::new();
     for name in keys.names(key::JOINED) {
         if let Some(identity) = keys.get(name)?
             && let Some(node) = key::parse_node(name)
@@ -211,7 +211,7 @@ struct Admission<'a> {
     view: &'a View,
     roster: &'a Roster,
     applicant: &'a Applicant,
-    known: SortedMap<NodeId, HostIdentity>,
+    known: BTreeMap<NodeId, HostIdentity>,
 }
 
 impl Admission<'_> {

@@ -8,12 +8,12 @@ use super::{AdminError, put};
 use crate::planted::{Bug, Planted};
 use crate::selection::{Sight, resolve, tables_of};
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use placement::{
     DiskRecord, Drain, Image, Node, PG_STRIPE_OBJECTS, PgRecord, Pool, Settings, key, layout, pg_of,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Change, Compare, KeyValue, MetaReply, MetaRequest, Write};
 use wire::{OBJECT_BYTES, ObjectId, PgId, PoolId, Revision, Status};
 
@@ -67,7 +67,7 @@ pub trait Source {
 /// What was read, by key.
 #[derive(Clone, Debug, Default)]
 pub struct Keys {
-    pub(crate) items: SortedMap<String, KeyValue>,
+    pub(crate) items: BTreeMap<String, KeyValue>,
     /// A deliberate bug of the transactions that are made from it.
     pub planted: Planted,
 }
@@ -210,8 +210,8 @@ pub fn names_of_images_in<'a>(
     images: impl Iterator<Item = &'a Image>,
     pgs: &[PgId],
 ) -> Vec<String> {
-    let pools: SortedSet<_> = pgs.iter().map(|pg| pg.pool).collect();
-    let pgs: SortedSet<&PgId> = pgs.iter().collect();
+    let pools: BTreeSet<_> = pgs.iter().map(|pg| pg.pool).collect();
+    let pgs: BTreeSet<&PgId> = pgs.iter().collect();
 
     let has_place = |image: Image| {
         image.pools().iter().any(|pool| pools.contains(&pool))
@@ -233,7 +233,7 @@ fn pgs_in_pool(view: &View, image: &Image, pool: PoolId) -> impl Iterator<Item =
     let pgs = stripes.map(move |index| pg_of(ObjectId { pool, image: image.id, index }, pg_count));
 
     // A large image reaches all PGs long before its end, and the search stops there.
-    let mut seen = SortedSet::new();
+    let mut seen = BTreeSet::new();
     pgs.filter(move |pg| seen.insert(*pg)).take(pg_count as usize)
 }
 

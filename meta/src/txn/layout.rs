@@ -9,9 +9,9 @@ use super::join::known_nodes;
 use super::{AdminError, Keys, TxnBuilder, some_of};
 use crate::placing::fits;
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use placement::PlacementError;
 use placement::layout::{self, DiskTraits, Level, Location, Weight};
+use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
 use wire::control::MetaRequest;
 use wire::{DiskUuid, NodeId};
@@ -158,7 +158,7 @@ fn finish_checked(
 
 /// A rack stands in one room, and a room in one site.
 fn check_nesting(view: &View) -> Result<(), LayoutRefusal> {
-    let mut seen = SortedMap::new();
+    let mut seen = BTreeMap::new();
     for location in view.layout.nodes.values() {
         for (inner, label) in location {
             for (outer, other) in location.iter().filter(|(outer, _)| *outer > inner) {
@@ -179,10 +179,10 @@ fn check_nesting(view: &View) -> Result<(), LayoutRefusal> {
 }
 
 /// All nodes on the hosts that these numbers or names mean, also those that have joined and not started yet.
-pub fn nodes_named(keys: &Keys, view: &View, names: &[String]) -> Result<SortedSet<NodeId>, AdminError> {
+pub fn nodes_named(keys: &Keys, view: &View, names: &[String]) -> Result<BTreeSet<NodeId>, AdminError> {
     let known = known_nodes(keys, view)?;
 
-    let mut found = SortedSet::new();
+    let mut found = BTreeSet::new();
     for name in names {
         let by_number = known.iter().find(|(node, _)| node.to_string() == *name);
         let by_host = known.iter().find(|(_, identity)| identity.host == *name);
@@ -275,7 +275,7 @@ impl DiskChange {
 /// Where all disks of a class get one that no disk has, the class is only renamed: its pools follow, and nothing moves.
 pub fn set_disks(
     keys: &Keys,
-    disks: &SortedSet<DiskUuid>,
+    disks: &BTreeSet<DiskUuid>,
     change: &DiskChange,
 ) -> Result<Option<MetaRequest>, AdminError> {
     change.check()?;
@@ -307,7 +307,7 @@ pub fn set_disks(
 }
 
 /// The class that `new` only renames: it is that of these disks and of no others, and no disk has `new` yet.
-fn renamed_class(view: &View, disks: &SortedSet<DiskUuid>, new: &str) -> Option<String> {
+fn renamed_class(view: &View, disks: &BTreeSet<DiskUuid>, new: &str) -> Option<String> {
     let topology = view.topology();
     let changed = topology.only(|spot| disks.contains(&spot.disk));
     let others = topology.only(|spot| !disks.contains(&spot.disk));

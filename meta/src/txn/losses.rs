@@ -2,12 +2,12 @@
 
 use super::{AdminError, Keys, put, with_ancestors};
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use placement::files::VOLUME_BYTES;
 use placement::losses::{
     AcceptedLoss, KnownLosses, LOSS_INDEX, Loss, LossId, LossIndex, VOLUME_LOSSES, VolumeLosses,
     VolumeVerdict,
 };
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{MetaRequest, Write};
 use wire::{ImageId, PgId};
 
@@ -48,7 +48,7 @@ impl Records {
     /// Drops the newer half of the largest family of clones from one description, so that they displace no other volumes. Returns
     /// whether there was a large one.
     fn halve_largest_family(&mut self) -> bool {
-        let mut families: SortedMap<(usize, Option<ImageId>), Vec<ImageId>> = SortedMap::new();
+        let mut families: BTreeMap<(usize, Option<ImageId>), Vec<ImageId>> = BTreeMap::new();
         for (at, accepted) in self.record.accepted.iter().enumerate() {
             for (volume, images) in &accepted.volumes {
                 families.entry((at, images.iter().min().copied())).or_default().push(*volume);
@@ -159,7 +159,7 @@ fn add_volume(keys: &Keys, add: impl Fn(&mut Records)) -> Result<MetaRequest, Ad
 
 /// Finds the volumes, also those in the trash, that read from the pool of a loss.
 fn with_readers(view: &View, mut loss: Loss) -> AcceptedLoss {
-    let mut volumes: SortedMap<ImageId, Vec<ImageId>> = SortedMap::new();
+    let mut volumes: BTreeMap<ImageId, Vec<ImageId>> = BTreeMap::new();
     for volume in view.image_records().values().filter(|image| image.size_bytes == VOLUME_BYTES) {
         for image in with_ancestors(view, volume.clone()) {
             if image.pools().iter().any(|pool| pool == loss.pool) {
@@ -222,8 +222,8 @@ fn add_losses(
             pg_count: pool.pg_count,
             pgs: own().map(|pg| pg.index).collect(),
             epochs,
-            names_of: SortedSet::new(),
-            data_of: SortedSet::new(),
+            names_of: BTreeSet::new(),
+            data_of: BTreeSet::new(),
         };
 
         if !loss.pgs.is_empty() {

@@ -10,11 +10,11 @@ use super::{
 use crate::backup::txn::copies::identity;
 use crate::backup::{Replica, replica_key};
 use crate::key::{LOSSES, SEND_HISTORY};
-use collections::SortedMap;
 use placement::files::is_volume;
 use placement::layers::{self, CopyOf, ImageOptions, Receiving, Snapshot, Staging, key_of};
 use placement::{Hold, Image, key};
 use serde_json::Value;
+use std::collections::BTreeMap;
 use wire::control::{MetaRequest, Write};
 use wire::{HoldNumber, ImageId, Layer};
 
@@ -130,7 +130,7 @@ fn pair_snapshots(keys: &Keys, source: ImageId, staging: ImageId) -> Result<Vec<
     let cluster: placement::Cluster =
         keys.get(key::CLUSTER)?.ok_or_else(|| AdminError::Damaged(key::CLUSTER.to_owned()))?;
     let copies = keys.all::<Snapshot>(&key_of(layers::SNAPSHOTS, staging))?.into_iter().filter(is_copied);
-    let mut copies: SortedMap<String, Snapshot> =
+    let mut copies: BTreeMap<String, Snapshot> =
         copies.map(|copy| (identity(cluster.id, &copy), copy)).collect();
 
     let mut pairs = Vec::new();
@@ -150,7 +150,7 @@ fn amend_snapshots(txn: &mut TxnBuilder<'_>, pairs: &[SnapshotPair]) -> Result<b
     let keys = txn.keys;
     let name_key = |snapshot: &Snapshot| layers::snapshot_name_key(snapshot.image, &snapshot.name);
     // Originals may have traded names since an earlier batch, so one copy may give up a name that another takes.
-    let mut names: SortedMap<String, Write> = SortedMap::new();
+    let mut names: BTreeMap<String, Write> = BTreeMap::new();
     let mut bytes = 0;
     let mut is_complete = true;
 

@@ -6,8 +6,8 @@ use super::votes::Roster;
 use super::{AdminError, KNOWN_LISTED_MAX, Keys, absent, put, reads_map};
 use crate::placing::fits;
 use crate::view::View;
-use collections::SortedSet;
 use placement::{Drain, DrainScope, Node, PgRecord, Retired, Topology, key};
+use std::collections::BTreeSet;
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{DiskUuid, NodeId, PgId, PoolId, SliceId};
 
@@ -169,8 +169,8 @@ pub fn mark_out_blocker(view: &View) -> Option<MarkOutBlocker> {
 /// Whether half of the hosts or more are down. Those that are out or emptied are not missed.
 fn are_many_hosts_down(view: &View) -> bool {
     let emptied = view.emptied();
-    let mut up = SortedSet::new();
-    let mut expected = SortedSet::new();
+    let mut up = BTreeSet::new();
+    let mut expected = BTreeSet::new();
 
     for node in view.nodes().values() {
         if view.live().contains_key(&node.id) {
@@ -200,7 +200,7 @@ pub fn has_copies_on_out_nodes(view: &View) -> bool {
 }
 
 /// Marks the dead nodes of one host out, if that may be done now.
-pub fn mark_out(view: &View, dead: &SortedSet<NodeId>) -> Option<MetaRequest> {
+pub fn mark_out(view: &View, dead: &BTreeSet<NodeId>) -> Option<MetaRequest> {
     let unmarked = dead.difference(view.out()).filter_map(|node| view.nodes().get(node));
     let host = &unmarked.clone().next()?.host;
     if mark_out_blocker(view).is_some() {

@@ -4,8 +4,8 @@
 
 use crate::txn::spread::Domain;
 use crate::view::View;
-use collections::SortedMap;
 use placement::{PG_COUNT_MAX, Pool, Topology};
+use std::collections::BTreeMap;
 use wire::{Revision, SliceId};
 
 /// Members of PGs that a new pool has on each slice, at least: with ten times the disks, six are left.
@@ -114,7 +114,7 @@ impl PgShortage {
         let slices = room.spots().len();
         let count = u64::from(pool.pg_count);
 
-        let mut loads: SortedMap<SliceId, u64> = SortedMap::new();
+        let mut loads: BTreeMap<SliceId, u64> = BTreeMap::new();
         for slice in view.pgs_of_pool(pool.id).flat_map(|(_, entry)| &entry.record.target) {
             *loads.entry(*slice).or_default() += 1;
         }
@@ -156,7 +156,7 @@ struct Bottleneck {
 
 impl Bottleneck {
     /// `loads` has the members on each slice. `None` if one of those slices is not in `room`.
-    fn find(room: &Topology, loads: &SortedMap<SliceId, u64>, pg_count: u64) -> Option<Self> {
+    fn find(room: &Topology, loads: &BTreeMap<SliceId, u64>, pg_count: u64) -> Option<Self> {
         let mut candidates = Vec::new();
         for (&slice, &members) in loads {
             let slice_bytes = u128::from(room.spot(slice)?.weighted_bytes());
@@ -173,7 +173,7 @@ fn ideal_bytes(room: &Topology, pool: &Pool) -> u128 {
     let (domain, per_domain) = Domain::of(pool, &room.spread(pool.id));
 
     // For each domain, the sizes of its hosts or disks.
-    let mut domains: SortedMap<_, SortedMap<u32, u128>> = SortedMap::new();
+    let mut domains: BTreeMap<_, BTreeMap<u32, u128>> = BTreeMap::new();
     for spot in room.spots() {
         let sizes = domains.entry(domain.id_of(room, spot)).or_default();
         *sizes.entry(spot.domain(pool.failure_domain)).or_default() += u128::from(spot.weighted_bytes());
@@ -286,7 +286,7 @@ mod tests {
 
         for pgs in [first, second] {
             let (view, pool) = placed(&hosts, pgs);
-            let mut loads: SortedMap<SliceId, u32> = SortedMap::new();
+            let mut loads: BTreeMap<SliceId, u32> = BTreeMap::new();
             for slice in view.pgs_of_pool(pool.id).flat_map(|(_, entry)| &entry.record.target) {
                 *loads.entry(*slice).or_default() += 1;
             }

@@ -5,8 +5,8 @@
 
 use super::{AdminError, Keys, put};
 use crate::key::LOSSES;
-use collections::{SortedMap, SortedSet};
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::PoolId;
 use wire::control::Write;
 
@@ -23,7 +23,7 @@ pub struct PoolLosses {
     /// The last loss that may have hit any pool.
     everywhere: u64,
     /// The last loss of each pool that was hit since.
-    pools: SortedMap<PoolId, u64>,
+    pools: BTreeMap<PoolId, u64>,
 }
 
 impl PoolLosses {
@@ -35,7 +35,7 @@ impl PoolLosses {
     }
 
     fn undescribed(count: u64) -> Self {
-        Self { count, everywhere: count, pools: SortedMap::new() }
+        Self { count, everywhere: count, pools: BTreeMap::new() }
     }
 
     /// The number of the last loss that may have hit one of these pools, or 0.
@@ -45,7 +45,7 @@ impl PoolLosses {
 }
 
 /// The writes that count a loss in these pools. Reads the prefix [`LOSSES`].
-pub(super) fn count_loss_in(keys: &Keys, pools: &SortedSet<PoolId>) -> Result<[Write; 2], AdminError> {
+pub(super) fn count_loss_in(keys: &Keys, pools: &BTreeSet<PoolId>) -> Result<[Write; 2], AdminError> {
     let mut record = PoolLosses::read(keys)?;
     let number = record.count + 1;
 

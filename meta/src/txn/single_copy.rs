@@ -9,9 +9,9 @@ use super::layout::ANY_CLASS;
 use super::spread::SpreadChange;
 use super::{AdminError, Keys, put};
 use crate::view::View;
-use collections::SortedSet;
 use placement::layout::{self, Spread};
 use placement::{Node, Pool};
+use std::collections::BTreeSet;
 use wire::NodeId;
 use wire::control::{MetaRequest, Write};
 
@@ -50,7 +50,7 @@ pub fn copies_due(view: &View, pool: &Pool) -> Option<u8> {
     }
 
     let running = storage_nodes(view).filter(|node| view.live().contains_key(&node.id));
-    let hosts = SortedSet::from_iter(running.map(|node| &node.host)).len();
+    let hosts = BTreeSet::from_iter(running.map(|node| &node.host)).len();
     let copies = hosts.min(COPIES_GAINED_MAX) as u8;
     (copies > pool.copies).then_some(copies)
 }

@@ -4,11 +4,11 @@
 
 use super::{AdminError, ImageSize, Keys, TxnBuilder, check_name, image_of, layers_of, require_ready};
 use crate::planted::Bug;
-use collections::SortedSet;
 use placement::layers::{self, ANCESTORS_MAX, GAPS_MAX, Layers, SNAPSHOTS_MAX, Seen, Snapshot, key_of};
 use placement::skips::{SKIPS, Skips};
 use placement::{Hold, Image, key, restored};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use thiserror::Error;
 use wire::control::{MetaRequest, Write};
 use wire::{HoldNumber, ImageId, Layer};
@@ -100,7 +100,7 @@ pub fn create(
     group: &[NewSnapshot],
     now_ms: u64,
 ) -> Result<(Vec<Snapshot>, MetaRequest), AdminError> {
-    let distinct: SortedSet<ImageId> = group.iter().map(|new| new.image).collect();
+    let distinct: BTreeSet<ImageId> = group.iter().map(|new| new.image).collect();
     if distinct.len() != group.len() || !(1..=GROUP_MAX).contains(&group.len()) {
         return Err(LayerError::Group.into());
     }

@@ -10,12 +10,12 @@ pub use progress::{SplitBlocker, describe, wait_of};
 use super::pg_count::PGS_PER_CORE_MAX;
 use super::{AdminError, Keys, find_pool, last_word, put};
 use crate::view::View;
-use collections::SortedMap;
 use placement::late::late_key;
 use placement::split::{FACTOR_MAX, Split, Stage, split_key};
 use placement::trouble::{LostBlocks, LostObject, lost_key};
 use placement::{PG_COUNT_MAX, PgRecord, Pool, key, pg_of};
 use reactor::invariant::OrBug;
+use std::collections::BTreeMap;
 use thiserror::Error;
 use wire::control::{MetaRequest, Write};
 use wire::{Epoch, NodeId, ObjectId, PgId, Revision};
@@ -102,7 +102,7 @@ struct FactorLimit {
 
 fn factor_limit(view: &View, pool: &Pool) -> FactorLimit {
     // Children begin on their parents' cores.
-    let mut pgs_on_core: SortedMap<(NodeId, u16), usize> = SortedMap::new();
+    let mut pgs_on_core: BTreeMap<(NodeId, u16), usize> = BTreeMap::new();
     for slice in view.pgs_of_pool(pool.id).flat_map(|(_, entry)| entry.record.slices()) {
         if let Some(home) = view.home(slice) {
             *pgs_on_core.entry((home.node, home.core)).or_default() += 1;

@@ -8,12 +8,12 @@ use super::images::{self, options_of};
 use super::{AdminError, Keys, TxnBuilder, image_of};
 use crate::s3_endpoint::{Claimant, DomainOwners, EndpointSettings, S3_ENDPOINT, includes};
 use crate::selection::ImageSet;
-use collections::{SortedMap, SortedSet};
 use placement::files::{FsOptions, Kind, STORE_PORT};
 use placement::layers::{self, ImageOptions};
 use placement::tenants::tenant_in;
 use placement::{Image, key};
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::ImageId;
 use wire::control::MetaRequest;
 
@@ -58,11 +58,11 @@ fn released_ports(keys: &Keys, now_ms: u64) -> Vec<ReleasedPort> {
 }
 
 /// The ports that are held back from the store with this image name.
-pub fn held_back_ports(keys: &Keys, image_name: &str, now_ms: u64) -> Result<SortedSet<u16>, AdminError> {
+pub fn held_back_ports(keys: &Keys, image_name: &str, now_ms: u64) -> Result<BTreeSet<u16>, AdminError> {
     let is_other = |tenant: &str| tenant_in(image_name) != Some(tenant);
 
     let released = released_ports(keys, now_ms).into_iter().filter(|entry| is_other(&entry.tenant));
-    let mut ports: SortedSet<u16> = released.map(|entry| entry.port).collect();
+    let mut ports: BTreeSet<u16> = released.map(|entry| entry.port).collect();
     for options in keys.all::<ImageOptions>(layers::OPTIONS)? {
         if options.trashed.is_some_and(|trashed| tenant_in(&trashed.name).is_some_and(is_other)) {
             ports.extend(options.fs.port);
@@ -109,7 +109,7 @@ pub(super) fn release_port(keys: &Keys, store: ImageId, now_ms: u64) -> Result<M
 
 /// The entry to drop if a bound is exceeded: the oldest of the tenant that has the most.
 fn surplus(released: &[ReleasedPort]) -> Option<usize> {
-    let mut counts: SortedMap<&str, usize> = SortedMap::new();
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for entry in released {
         *counts.entry(&entry.tenant).or_default() += 1;
     }
@@ -122,7 +122,7 @@ fn surplus(released: &[ReleasedPort]) -> Option<usize> {
 }
 
 /// The ports of all other stores outside the trash, and the shared one.
-fn taken_ports(keys: &Keys, store: ImageId) -> Result<SortedSet<u16>, AdminError> {
+fn taken_ports(keys: &Keys, store: ImageId) -> Result<BTreeSet<u16>, AdminError> {
     let mut others = keys.all::<ImageOptions>(layers::OPTIONS)?;
     others.retain(|other| other.image != store && other.trashed.is_none());
     Ok(others.iter().filter_map(|other| other.fs.port).chain(settings(keys)?.port).collect())
@@ -174,7 +174,7 @@ fn refused_domains(
     keys: &Keys,
     store: ImageId,
     domains: &[String],
-) -> Result<SortedMap<String, FilesRefusal>, AdminError> {
+) -> Result<BTreeMap<String, FilesRefusal>, AdminError> {
     let settings = settings(keys)?;
     let stores = stores(keys)?;
     let claimants = stores.iter().map(|(store, name, options)| Claimant {
@@ -184,7 +184,7 @@ fn refused_domains(
     });
     let owners = DomainOwners::new(&settings, claimants);
 
-    let mut refused = SortedMap::new();
+    let mut refused = BTreeMap::new();
     for domain in domains {
         if settings.domain.as_ref().is_some_and(|base| includes(domain, base)) {
             refused.insert(domain.clone(), FilesRefusal::DomainShared(domain.clone()));

@@ -4,8 +4,8 @@ use super::unconditional;
 use crate::domains::{VoterSwap, better_voter, crowding};
 pub use crate::roster::Roster;
 use crate::view::View;
-use collections::SortedSet;
 use placement::{Node, key};
+use std::collections::BTreeSet;
 use wire::NodeId;
 use wire::control::{MetaRequest, VoterAddress, Write};
 
@@ -41,7 +41,7 @@ pub fn candidates(view: &View, roster: &Roster) -> Vec<VoterAddress> {
 pub fn next_change(
     view: &View,
     roster: &Roster,
-    dead: &SortedSet<NodeId>,
+    dead: &BTreeSet<NodeId>,
 ) -> Option<(Vec<VoterAddress>, Vec<NodeId>)> {
     // Voters that are down or drained come first, and so are the first to leave.
     let mut voters = roster.voters.clone();
@@ -83,7 +83,7 @@ fn pair_to_remove(view: &View, voters: &[NodeId]) -> Option<Vec<NodeId>> {
 }
 
 /// The request that brings the group nearer to the voters it should have, if there is one.
-pub fn next_step(view: &View, roster: &Roster, dead: &SortedSet<NodeId>) -> Option<MetaRequest> {
+pub fn next_step(view: &View, roster: &Roster, dead: &BTreeSet<NodeId>) -> Option<MetaRequest> {
     if roster.is_changing() {
         return None;
     }

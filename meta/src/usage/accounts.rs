@@ -4,10 +4,10 @@ use super::stored::Stored;
 use super::{Bounds, Usage, needs_leader};
 use crate::owners::OwnerIndex;
 use crate::view::{View, parse};
-use collections::{SortedMap, SortedSet};
 use placement::access::{KEYS, KeyRecord};
 use placement::key;
 use placement::quotas::{Account, Quota, QuotaRecord, USAGE, UsageShard};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::KeyValue;
 use wire::{ImageId, PoolId};
 
@@ -27,16 +27,16 @@ struct ImageEntry {
 /// Invariant: each of `sums` is the sum over the images that list its account. Their `bytes` are only this node's part.
 #[derive(Debug, Default)]
 pub struct Accounts {
-    images: SortedMap<ImageId, ImageEntry>,
-    pub(super) sums: SortedMap<Account, Usage>,
+    images: BTreeMap<ImageId, ImageEntry>,
+    pub(super) sums: BTreeMap<Account, Usage>,
     /// Of the whole cluster, with the metadata that belongs to no image.
     pub(super) total: Usage,
     pub(super) keys: OwnerIndex,
-    pub(super) records: SortedMap<Account, QuotaRecord>,
+    pub(super) records: BTreeMap<Account, QuotaRecord>,
     /// The images whose own records have changed since they were assigned to accounts. They go before `stale`.
-    changed: SortedSet<ImageId>,
+    changed: BTreeSet<ImageId>,
     /// The images that were assigned before a key or a pool changed.
-    stale: SortedSet<ImageId>,
+    stale: BTreeSet<ImageId>,
     are_all_stale: bool,
     /// Rises whenever an image gets other accounts.
     generation: u64,
@@ -182,9 +182,9 @@ impl Accounts {
     }
 
     /// The images that count for any of these accounts.
-    pub fn images_of(&self, accounts: &SortedSet<Account>) -> SortedSet<ImageId> {
+    pub fn images_of(&self, accounts: &BTreeSet<Account>) -> BTreeSet<ImageId> {
         if accounts.is_empty() {
-            return SortedSet::new();
+            return BTreeSet::new();
         }
 
         let counts = |entry: &ImageEntry| entry.accounts.iter().any(|account| accounts.contains(account));

@@ -4,12 +4,12 @@ use super::{Accounts, Resource, Usage, needs_leader};
 use crate::txn::edit::Purpose;
 use crate::txn::{AdminError, Source};
 use crate::view::View;
-use collections::SortedMap;
 use placement::files::WARM_LEADERS;
 use placement::layers::{self, ImageOptions};
 use placement::quotas::Account;
 use placement::trouble::Job;
 use placement::{Image, key};
+use std::collections::BTreeMap;
 use wire::ImageId;
 use wire::access::share;
 use wire::control::Write;
@@ -28,7 +28,7 @@ const SNAPSHOT_METADATA_BYTES: u64 = 400;
 /// What a transaction adds.
 #[derive(Debug, Default)]
 pub struct Demand {
-    by_account: SortedMap<Account, Usage>,
+    by_account: BTreeMap<Account, Usage>,
     pub total: Usage,
 }
 
@@ -41,8 +41,8 @@ struct ImageChange {
     options: Option<ImageOptions>,
 }
 
-fn changes_of(source: &impl Source, writes: &[Write]) -> SortedMap<ImageId, ImageChange> {
-    let mut changes: SortedMap<ImageId, ImageChange> = SortedMap::new();
+fn changes_of(source: &impl Source, writes: &[Write]) -> BTreeMap<ImageId, ImageChange> {
+    let mut changes: BTreeMap<ImageId, ImageChange> = BTreeMap::new();
     for write in writes {
         let replaced: Vec<_> = match write {
             Write::Put { key, .. } | Write::Delete { key } => source.item(key).into_iter().collect(),
@@ -234,9 +234,9 @@ impl Demand {
 }
 
 /// Holds back some jobs of a tenant that would take all workers while another one has a job, too. Stalled jobs give way by themselves.
-pub fn share_workers(accounts: &Accounts, jobs: &mut SortedMap<(ImageId, Job), bool>) {
+pub fn share_workers(accounts: &Accounts, jobs: &mut BTreeMap<(ImageId, Job), bool>) {
     for job in [Job::Flatten, Job::Shrink] {
-        let mut by_owners: SortedMap<&[Account], Vec<ImageId>> = SortedMap::new();
+        let mut by_owners: BTreeMap<&[Account], Vec<ImageId>> = BTreeMap::new();
         for ((image, _), _) in jobs.iter().filter(|((_, kind), is_stalled)| *kind == job && !**is_stalled) {
             by_owners.entry(accounts.owners(*image)).or_default().push(*image);
         }

@@ -3,9 +3,9 @@
 use super::critical_percent;
 use super::{AccountUsage, Accounts, Bounds, Resource, UsageReport};
 use crate::view::View;
-use collections::SortedSet;
 use placement::quotas::{Account, QuotaRecord};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use wire::access::NamedRights;
 use wire::query::Query;
 
@@ -121,7 +121,7 @@ impl Accounts {
             KeyScope::OwnersOfVolumes => {
                 let owners = view.volume_images().iter().flat_map(|volume| self.owners(*volume));
                 let limited = owners.filter(|owner| self.quota(owner).bytes.is_some());
-                Box::new(SortedSet::from_iter(limited.filter_map(name_of)).into_iter())
+                Box::new(BTreeSet::from_iter(limited.filter_map(name_of)).into_iter())
             }
         }
     }

@@ -3,8 +3,8 @@
 //! All nodes apply the changes of keys and of shards in the same order, so a reader has the names that the writer had, unless a key was
 //! created or removed in between. The reader then keeps the shard before it, and the writer sends another at once.
 
-use collections::{SortedMap, SortedSet};
 use placement::quotas::{USAGE_SHARDS, UsageShard};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use wire::{BLOCK_BYTES, NodeId};
 
@@ -13,7 +13,7 @@ const BLOCK: u64 = BLOCK_BYTES as u64;
 /// The keys of one shard.
 #[derive(Clone, Debug, Default)]
 struct Members {
-    names: Arc<SortedSet<String>>,
+    names: Arc<BTreeSet<String>>,
     /// See `UsageShard::names`.
     checksum: u64,
 }
@@ -36,7 +36,7 @@ impl NamedShard {
 #[derive(Debug, Default)]
 pub(super) struct Shards {
     members: [Members; USAGE_SHARDS],
-    published: SortedMap<(NodeId, usize), NamedShard>,
+    published: BTreeMap<(NodeId, usize), NamedShard>,
 }
 
 impl Shards {
@@ -68,7 +68,7 @@ impl Shards {
     }
 
     /// All shards for these bytes by key.
-    pub fn encode(&self, bytes: &SortedMap<String, u64>) -> impl Iterator<Item = UsageShard> {
+    pub fn encode(&self, bytes: &BTreeMap<String, u64>) -> impl Iterator<Item = UsageShard> {
         self.members.iter().map(|members| UsageShard {
             names: members.checksum,
             blocks: members.names.iter().map(|name| bytes.get(name).map_or(0, |it| it / BLOCK)).collect(),

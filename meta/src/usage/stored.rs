@@ -3,9 +3,9 @@
 use super::shards::{NamedShard, Shards};
 use super::{Accounts, Usage};
 use crate::view::View;
-use collections::SortedMap;
 use placement::quotas::{Account, NodeUsage, USAGE_SHARDS, UsageShard};
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 use wire::{BLOCK_BYTES, ImageId, NodeId, PgId};
 
 /// While primaries change, a PG is counted twice or not at all. For this many milliseconds, sums do not move in the direction of that
@@ -17,16 +17,16 @@ const REMOVED_TENANTS_MAX: usize = 512;
 #[derive(Debug, Default)]
 pub(super) struct Stored {
     /// The blocks of each image in the PGs that this node leads, ordered by image.
-    pgs: SortedMap<PgId, Vec<(ImageId, u64)>>,
-    nodes: SortedMap<NodeId, NodeUsage>,
+    pgs: BTreeMap<PgId, Vec<(ImageId, u64)>>,
+    nodes: BTreeMap<NodeId, NodeUsage>,
     shards: Shards,
     /// The published shards that were written for other keys than there are now, by index and node. Those keys may be created again,
     /// and then the writer has nothing new to send.
-    unmatched: SortedMap<usize, SortedMap<NodeId, UsageShard>>,
+    unmatched: BTreeMap<usize, BTreeMap<NodeId, UsageShard>>,
     /// The sums over `nodes` and `shards`.
-    published: SortedMap<Account, u64>,
+    published: BTreeMap<Account, u64>,
     /// The cluster's bytes, as of the last `sum_up`.
-    totals: SortedMap<Account, u64>,
+    totals: BTreeMap<Account, u64>,
     pub is_complete: bool,
     complete_at_ms: Option<u64>,
     /// That of the smallest region among the voters.
@@ -43,14 +43,14 @@ fn shard_entries(shard: &NamedShard) -> impl Iterator<Item = (Account, u64)> {
     shard.entries().map(|(name, bytes)| (Account::Key(name.clone()), bytes))
 }
 
-fn add(sums: &mut SortedMap<Account, u64>, part: impl Iterator<Item = (Account, u64)>) {
+fn add(sums: &mut BTreeMap<Account, u64>, part: impl Iterator<Item = (Account, u64)>) {
     for (account, bytes) in part.filter(|(_, bytes)| *bytes > 0) {
         let sum = sums.entry(account).or_default();
         *sum = sum.saturating_add(bytes);
     }
 }
 
-fn subtract(sums: &mut SortedMap<Account, u64>, part: impl Iterator<Item = (Account, u64)>) {
+fn subtract(sums: &mut BTreeMap<Account, u64>, part: impl Iterator<Item = (Account, u64)>) {
     for (account, bytes) in part {
         match sums.get_mut(&account) {
             Some(sum) if *sum > bytes => *sum -= bytes,
@@ -148,12 +148,12 @@ impl Accounts {
     }
 
     /// What each node has published.
-    pub fn published(&self) -> &SortedMap<NodeId, NodeUsage> {
+    pub fn published(&self) -> &BTreeMap<NodeId, NodeUsage> {
         &self.stored.nodes
     }
 
     /// The stored bytes of each account that one node has published.
-    pub fn published_by(&self, node: NodeId) -> SortedMap<Account, u64> {
+    pub fn published_by(&self, node: NodeId) -> BTreeMap<Account, u64> {
         self.stored.part_of(node).collect()
     }
 

@@ -2,11 +2,11 @@
 
 use super::{View, ViewChange, parse, parse_with_revision, set};
 use crate::owners::OwnerIndex;
-use collections::{SortedMap, SortedSet};
 use placement::access::{self, KeyRecord, SecretChange, SecretStep};
 use placement::quotas::Ownership;
 use placement::tenants::{SUSPENDED, TENANTS, TenantSet};
 use placement::{Image, key};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use wire::access::{Caller, KeyRole, NamedRights, Policy, Right, Rights, SecretId, Verifier};
 use wire::control::KeyValue;
@@ -32,14 +32,14 @@ pub struct AccessMap {
     /// The latest change of the cluster's secret, with its revision.
     pub change: Option<(SecretChange, Revision)>,
     /// The revision of that change which each node has stored.
-    pub kept: SortedMap<NodeId, Revision>,
+    pub kept: BTreeMap<NodeId, Revision>,
     pub owners: OwnerIndex,
     /// The tenants that have a key.
     pub tenants: TenantSet,
     /// The tenants whose names are closed.
     pub suspended: TenantSet,
     /// Keys and tokens, by the names of their records.
-    principals: SortedMap<String, Principal>,
+    principals: BTreeMap<String, Principal>,
 }
 
 impl AccessMap {
@@ -163,9 +163,9 @@ impl View {
     }
 
     /// The snapshots of a suspended tenant's image from which others' images inherit. The suspension leaves them readable.
-    pub fn snapshots_that_others_need(&self, image: ImageId) -> SortedSet<Layer> {
+    pub fn snapshots_that_others_need(&self, image: ImageId) -> BTreeSet<Layer> {
         if !self.is_suspended(image) {
-            return SortedSet::new();
+            return BTreeSet::new();
         }
 
         let is_open = |heir: ImageId| self.image_records.contains_key(&heir) && !self.is_suspended(heir);

@@ -1,15 +1,15 @@
 //! The nodes' reports of faulty links, and the leader's verdict: a part of the `View`.
 
 use super::{id_after, parse, set};
-use collections::SortedMap;
 use placement::connectivity::{LINK_REPORTS, LinkFault, LinkReport, NETWORK_VERDICT, NetworkVerdict};
+use std::collections::BTreeMap;
 use wire::control::{Compare, KeyValue};
 use wire::{NodeId, Revision};
 
 /// The records of `placement::connectivity`, parsed.
 #[derive(Debug, Default)]
 pub struct Connectivity {
-    reports: SortedMap<NodeId, LinkReport>,
+    reports: BTreeMap<NodeId, LinkReport>,
     verdict: NetworkVerdict,
     verdict_revision: Revision,
     generation: u64,
@@ -32,7 +32,7 @@ impl Connectivity {
     }
 
     /// The reports, by their authors.
-    pub fn reports(&self) -> &SortedMap<NodeId, LinkReport> {
+    pub fn reports(&self) -> &BTreeMap<NodeId, LinkReport> {
         &self.reports
     }
 

@@ -5,32 +5,32 @@ use crate::flushes::{FlushError, FlushProgress, FlushRequester, LeaderRecord};
 use crate::mounts::{MOUNTS, NodeMounts};
 use crate::s3_endpoint::{Claimant, DomainOwners, EndpointSettings, S3_ENDPOINT};
 use crate::services::Record;
-use collections::{SortedMap, SortedSet};
 use placement::files::{self, FsOptions, Kind, Leader, Network, S3Service, Service, ServiceRecord};
 use placement::losses::KnownLosses;
 use placement::{Image, ImageState};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::KeyValue;
 use wire::{ImageId, NodeId, Revision};
 
 #[derive(Debug, Default)]
 pub struct FileMap {
     /// The leaders of the file systems and stores that have one.
-    pub leaders: SortedMap<ImageId, Leader>,
+    pub leaders: BTreeMap<ImageId, Leader>,
     /// Those of them that flush ahead of a snapshot.
-    pub flushes: SortedMap<ImageId, FlushProgress>,
+    pub flushes: BTreeMap<ImageId, FlushProgress>,
     /// The date of the next work that the leaders of stores have announced.
-    pub work_due_ms: SortedMap<ImageId, u64>,
-    flush_requests: SortedMap<(ImageId, FlushRequester), Revision>,
+    pub work_due_ms: BTreeMap<ImageId, u64>,
+    flush_requests: BTreeMap<(ImageId, FlushRequester), Revision>,
     /// The services that run, by their session as keys have it.
-    pub services: SortedMap<String, Service>,
+    pub services: BTreeMap<String, Service>,
     /// How the services answer S3, by their session.
-    pub s3: SortedMap<String, S3Service>,
+    pub s3: BTreeMap<String, S3Service>,
     /// The whole records of the services, by their session.
-    pub records: SortedMap<String, Record>,
+    pub records: BTreeMap<String, Record>,
     /// The FUSE mounts among the clients of each node.
-    pub mounts: SortedMap<NodeId, NodeMounts>,
+    pub mounts: BTreeMap<NodeId, NodeMounts>,
     /// The volumes for whose leaders the clients of each node wait.
-    pub(crate) wanted: SortedMap<NodeId, SortedSet<ImageId>>,
+    pub(crate) wanted: BTreeMap<NodeId, BTreeSet<ImageId>>,
     /// The service address.
     pub address: Option<Network>,
     /// The session of the service that has it.
@@ -38,7 +38,7 @@ pub struct FileMap {
     pub s3_endpoint: EndpointSettings,
     pub losses: KnownLosses,
     /// The volumes that each node gives no more space.
-    over_quota: SortedMap<NodeId, SortedSet<ImageId>>,
+    over_quota: BTreeMap<NodeId, BTreeSet<ImageId>>,
 }
 
 impl FileMap {

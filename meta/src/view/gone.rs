@@ -5,16 +5,16 @@
 //! (`salvage`). In a coded pool, N shards in sync at different positions stand for that one copy.
 
 use super::View;
-use collections::SortedSet;
 use placement::{DiskRecord, PgRecord, Scheme};
+use std::collections::BTreeSet;
 use wire::SliceId;
 
 /// The slices of all disks that were retired. They stay that for good, so an old map errs on the safe side.
 #[derive(Clone, Debug, Default)]
 pub struct RetiredSlices {
-    retired: SortedSet<SliceId>,
+    retired: BTreeSet<SliceId>,
     /// The retired slices whose disk was given up with everything that it held alone.
-    given_up: SortedSet<SliceId>,
+    given_up: BTreeSet<SliceId>,
 }
 
 impl RetiredSlices {

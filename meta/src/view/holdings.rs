@@ -1,10 +1,10 @@
 //! What slices hold, while restored records are only hints: a part of the `View`.
 
 use super::{View, set};
-use collections::SortedMap;
 use placement::restored::{Held, Restored};
 use placement::{PgRecord, Pool};
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use wire::shard::{Code, Position};
 use wire::{PgId, PoolId, Revision, SliceId};
 
@@ -13,7 +13,7 @@ use wire::{PgId, PoolId, Revision, SliceId};
 pub struct Holdings {
     /// The record of the restore, and its revision.
     pub restored: Option<(Restored, Revision)>,
-    held: SortedMap<SliceId, Held>,
+    held: BTreeMap<SliceId, Held>,
 }
 
 impl Holdings {

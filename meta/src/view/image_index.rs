@@ -1,22 +1,22 @@
 //! The few images that need attention, and sums over the rest: a part of the `View`. It spares periodic work a pass over all images.
 
 use super::View;
-use collections::{SortedMap, SortedSet};
 use placement::files::{Kind, VOLUME_BYTES};
 use placement::{Image, ImageState, key, layers};
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, PoolId};
 
 #[derive(Debug, Default)]
 pub(super) struct ImageIndex {
     /// The images that hold file systems and stores, also in the trash.
-    pub volumes: SortedSet<ImageId>,
+    pub volumes: BTreeSet<ImageId>,
     /// See `View::irregular_images`.
-    irregular: SortedSet<ImageId>,
+    irregular: BTreeSet<ImageId>,
     /// The images to which a host is admitted for a migration.
-    admitted: SortedSet<ImageId>,
+    admitted: BTreeSet<ImageId>,
     /// The number and the total size of each pool's other images.
-    disks: SortedMap<PoolId, (usize, u128)>,
+    disks: BTreeMap<PoolId, (usize, u128)>,
     /// See `View::image_changes`.
     changes: u64,
 }
@@ -27,9 +27,9 @@ pub struct ImageTotals {
     /// The number of images.
     pub count: usize,
     /// The number of images that have their data or their names in each pool.
-    pub by_pool: SortedMap<PoolId, usize>,
+    pub by_pool: BTreeMap<PoolId, usize>,
     /// The sum of the sizes of each pool's disks, and of the quotas of its volumes.
-    pub provisioned: SortedMap<PoolId, u64>,
+    pub provisioned: BTreeMap<PoolId, u64>,
 }
 
 fn is_volume(image: &Image) -> bool {
@@ -97,7 +97,7 @@ impl View {
 
     /// The images that are anything but ready and at rest: being imported, shrunk or removed, damaged, in the trash, or removed with
     /// records left.
-    pub fn irregular_images(&self) -> &SortedSet<ImageId> {
+    pub fn irregular_images(&self) -> &BTreeSet<ImageId> {
         &self.index.irregular
     }
 
@@ -107,7 +107,7 @@ impl View {
     }
 
     /// The images that hold file systems and stores, also in the trash.
-    pub fn volume_images(&self) -> &SortedSet<ImageId> {
+    pub fn volume_images(&self) -> &BTreeSet<ImageId> {
         &self.index.volumes
     }
 
@@ -117,7 +117,7 @@ impl View {
     }
 
     /// The images to which a host is admitted for a migration.
-    pub fn admitted_images(&self) -> &SortedSet<ImageId> {
+    pub fn admitted_images(&self) -> &BTreeSet<ImageId> {
         &self.index.admitted
     }
 

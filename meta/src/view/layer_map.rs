@@ -1,30 +1,30 @@
 //! The records of `placement::layers`, parsed: a part of the `View`.
 
 use super::{ViewChange, id_after, parse, set, set_member};
-use collections::{SortedMap, SortedSet};
 use placement::key;
 use placement::layers::{self, ANCESTORS_MAX, BackupMark, ImageOptions, Layers, Lineage, Seen, Snapshot};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::KeyValue;
 use wire::{ImageId, Layer, NodeId, Revision};
 
 #[derive(Debug, Default)]
 pub struct LayerMap {
     /// The images that have layers; `None` for a damaged record.
-    pub images: SortedMap<ImageId, Option<Layers>>,
+    pub images: BTreeMap<ImageId, Option<Layers>>,
     /// All snapshots, hidden ones too. They are boxed, since half of the room in the map's nodes stays unused.
-    pub snapshots: SortedMap<(ImageId, Layer), Box<Snapshot>>,
+    pub snapshots: BTreeMap<(ImageId, Layer), Box<Snapshot>>,
     /// Labels, schedules and the trash.
-    pub options: SortedMap<ImageId, ImageOptions>,
+    pub options: BTreeMap<ImageId, ImageOptions>,
     /// Up to which revision each node has applied the changes of layers.
-    pub seen: SortedMap<NodeId, Seen>,
+    pub seen: BTreeMap<NodeId, Seen>,
     /// What the data cores have yet to be told.
     pub changes: Vec<(ImageId, LayerChange)>,
     /// Each clone, after the image and the layer of its parent.
-    clones: SortedSet<(ImageId, Layer, ImageId)>,
-    damaged: SortedSet<ImageId>,
-    hidden: SortedSet<(ImageId, Layer)>,
-    temporary: SortedSet<(ImageId, Layer)>,
-    unsent: SortedSet<(ImageId, Layer)>,
+    clones: BTreeSet<(ImageId, Layer, ImageId)>,
+    damaged: BTreeSet<ImageId>,
+    hidden: BTreeSet<(ImageId, Layer)>,
+    temporary: BTreeSet<(ImageId, Layer)>,
+    unsent: BTreeSet<(ImageId, Layer)>,
 }
 
 /// A change of an image's layers. Its record is `None` when it was deleted, and `Some(None)` when it cannot be read.
@@ -144,17 +144,17 @@ impl LayerMap {
     }
 
     /// The snapshots that were removed, and still have their records.
-    pub fn hidden(&self) -> &SortedSet<(ImageId, Layer)> {
+    pub fn hidden(&self) -> &BTreeSet<(ImageId, Layer)> {
         &self.hidden
     }
 
     /// The visible snapshots that commands have taken for their own use.
-    pub fn temporary(&self) -> &SortedSet<(ImageId, Layer)> {
+    pub fn temporary(&self) -> &BTreeSet<(ImageId, Layer)> {
         &self.temporary
     }
 
     /// The protected snapshots with writes that the other site has never got.
-    pub fn unsent(&self) -> &SortedSet<(ImageId, Layer)> {
+    pub fn unsent(&self) -> &BTreeSet<(ImageId, Layer)> {
         &self.unsent
     }
 
@@ -170,8 +170,8 @@ impl LayerMap {
     }
 
     /// The clones of an image, theirs, and so on.
-    pub fn descendants(&self, image: ImageId) -> SortedSet<ImageId> {
-        let mut found = SortedSet::new();
+    pub fn descendants(&self, image: ImageId) -> BTreeSet<ImageId> {
+        let mut found = BTreeSet::new();
         let mut parents = vec![image];
         while let Some(parent) = parents.pop() {
             parents

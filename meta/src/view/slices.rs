@@ -1,9 +1,9 @@
 //! What follows from the `View` for slices and nodes: which serve, and which may take copies.
 
 use super::{Drawback, View};
-use collections::SortedSet;
 use placement::layout::Weight;
 use placement::{DiskFailure, DrainScope, FailureDomain, Pool, Topology};
+use std::collections::BTreeSet;
 use wire::{NodeId, SessionId, SliceId};
 
 impl View {
@@ -34,12 +34,12 @@ impl View {
     }
 
     /// The slices on which clients are to put nothing more.
-    pub fn full(&self) -> SortedSet<SliceId> {
+    pub fn full(&self) -> BTreeSet<SliceId> {
         self.live.values().flat_map(|live| &live.full).copied().collect()
     }
 
     /// The slices that have failed or are retired, and those of nodes that are out.
-    pub fn written_off(&self) -> SortedSet<SliceId> {
+    pub fn written_off(&self) -> BTreeSet<SliceId> {
         let failed = self.live.values().flat_map(|live| &live.failed).copied();
         let out = self.out.iter().filter_map(|node| self.nodes.get(node)).flat_map(|node| node.slices());
         failed.chain(out).chain(self.gone.iter()).collect()
@@ -132,12 +132,12 @@ impl View {
     }
 
     /// The nodes that are to lead nothing.
-    pub fn drained(&self) -> SortedSet<NodeId> {
+    pub fn drained(&self) -> BTreeSet<NodeId> {
         self.drains.keys().copied().collect()
     }
 
     /// The nodes that are to keep no copies.
-    pub fn emptied(&self) -> SortedSet<NodeId> {
+    pub fn emptied(&self) -> BTreeSet<NodeId> {
         let emptied = self.drains.iter().filter(|(_, drain)| drain.scope == DrainScope::Everything);
         emptied.map(|(node, _)| *node).collect()
     }

@@ -1,17 +1,17 @@
 //! The records of `placement::split`, parsed: a part of the `View`.
 
 use super::{ViewChange, parse, parse_with_revision, set};
-use collections::SortedMap;
 use placement::key;
 use placement::split::{self, FACTOR_MAX, Report, Split, Stage};
+use std::collections::BTreeMap;
 use wire::control::{Compare, KeyValue};
 use wire::{NodeId, PoolId, Revision};
 
 #[derive(Debug, Default)]
 pub struct Splits {
-    pub(crate) all: SortedMap<PoolId, (Split, Revision)>,
-    reports: SortedMap<(PoolId, NodeId), Report>,
-    pool_revisions: SortedMap<PoolId, Revision>,
+    pub(crate) all: BTreeMap<PoolId, (Split, Revision)>,
+    reports: BTreeMap<(PoolId, NodeId), Report>,
+    pool_revisions: BTreeMap<PoolId, Revision>,
 }
 
 impl Splits {

@@ -4,29 +4,29 @@ use super::{id_after, parse, set, track_presence};
 use crate::backup::sends::Destination;
 use crate::client_misses::missed_nodes;
 use crate::key::{LEFT_OUT, SEND_HISTORY, SENDING};
-use collections::{SortedMap, SortedSet};
 use placement::absentee::Absence;
 use placement::late::{LateCopies, LateCopy, parse_late_key};
 use placement::layers::FLATTENING;
 use placement::stalls::{CLIENT_STALLS, ClientMiss, NodeStalls};
 use placement::trouble::{self, Job, LostBlocks, Stall};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::KeyValue;
 use wire::{ImageId, NodeId, PgId, SliceId};
 
 /// The records of `placement::trouble`, the clones that are being flattened and the runs of `image send`, parsed: a part of the `View`.
 #[derive(Debug, Default)]
 pub struct Troubles {
-    pub(crate) lost: SortedMap<PgId, LostBlocks>,
-    late: SortedMap<PgId, LateCopies>,
+    pub(crate) lost: BTreeMap<PgId, LostBlocks>,
+    late: BTreeMap<PgId, LateCopies>,
     /// What restored metadata lacks, by key.
-    pub(crate) omitted: SortedMap<String, OmittedRecords>,
-    pub(crate) stalls: SortedMap<(ImageId, Job), Stall>,
-    pub(crate) flattening: SortedSet<ImageId>,
-    pub(crate) sends: SortedMap<ImageId, Vec<Destination>>,
+    pub(crate) omitted: BTreeMap<String, OmittedRecords>,
+    pub(crate) stalls: BTreeMap<(ImageId, Job), Stall>,
+    pub(crate) flattening: BTreeSet<ImageId>,
+    pub(crate) sends: BTreeMap<ImageId, Vec<Destination>>,
     /// The keys of the runs that have their turn.
-    pub(crate) turns: SortedSet<String>,
-    client_stalls: SortedMap<NodeId, NodeStalls>,
-    missed_nodes: SortedMap<NodeId, u32>,
+    pub(crate) turns: BTreeSet<String>,
+    client_stalls: BTreeMap<NodeId, NodeStalls>,
+    missed_nodes: BTreeMap<NodeId, u32>,
 }
 
 impl Troubles {
@@ -65,7 +65,7 @@ impl Troubles {
     }
 
     /// The PGs that have late copies.
-    pub fn late(&self) -> &SortedMap<PgId, LateCopies> {
+    pub fn late(&self) -> &BTreeMap<PgId, LateCopies> {
         &self.late
     }
 
@@ -91,7 +91,7 @@ impl Troubles {
     }
 
     /// The stalled requests that the clients of each node report.
-    pub fn client_stalls(&self) -> &SortedMap<NodeId, NodeStalls> {
+    pub fn client_stalls(&self) -> &BTreeMap<NodeId, NodeStalls> {
         &self.client_stalls
     }
 
@@ -101,12 +101,12 @@ impl Troubles {
     }
 
     /// The nodes that should not be primaries, each with the number of hosts and keys that miss it.
-    pub fn missed_nodes(&self) -> &SortedMap<NodeId, u32> {
+    pub fn missed_nodes(&self) -> &BTreeMap<NodeId, u32> {
         &self.missed_nodes
     }
 
     /// The clones that are being flattened.
-    pub fn flattening(&self) -> &SortedSet<ImageId> {
+    pub fn flattening(&self) -> &BTreeSet<ImageId> {
         &self.flattening
     }
 }

@@ -5,11 +5,10 @@ mod hostile;
 mod sharing;
 
 use super::*;
-use collections::SortedMap;
 use proptest::prelude::*;
 use reactor::IoBuf;
 use reactor::backend::{CountingHeap, allocations_of_this_thread};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use wire::{BlockCrcs, FrameKind, HEADER_BYTES, Header, block_crc};
 
 #[global_allocator]
@@ -31,7 +30,7 @@ struct End {
     receives: VecDeque<Receive>,
     buffers: Vec<ReceiveBuffer>,
     /// Open windows: key to address and length.
-    windows: SortedMap<u32, Span>,
+    windows: BTreeMap<u32, Span>,
     /// The last key of each window.
     keys: [u32; KEYS.len()],
     got: Vec<(u64, Vec<u8>)>,

@@ -7,11 +7,10 @@
 
 use super::RdmaTransport;
 use crate::link::{ACK_CHECK_MS, STALL_CHECK_MS, StallStatus};
-use collections::SortedMap;
 use reactor::backend::TransportIo;
 use reactor::invariant::OrBug;
 use reactor::{CloseReason, ConnId, Event, Mono};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use wire::frame::LINK_ABANDON;
 
 /// How long a connection's end may wait for the peer to learn why, in milliseconds: nobody may use it
@@ -32,7 +31,7 @@ struct Farewell {
 #[derive(Default)]
 pub(super) struct Endings {
     /// Those that we are closing, with the reason that the service gets in place of TCP's.
-    reasons: SortedMap<ConnId, CloseReason>,
+    reasons: BTreeMap<ConnId, CloseReason>,
     /// The oldest first.
     farewells: VecDeque<Farewell>,
     /// Those whose TCP connection has closed, and whose last completions have yet to be polled.

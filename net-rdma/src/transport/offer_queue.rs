@@ -1,8 +1,7 @@
 //! The connections on which this side may offer RDMA, and whose turn it is. Only the side that connected makes offers.
 
-use collections::{SortedMap, SortedSet};
 use reactor::{ConnId, Mono};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
 /// The interval at which connections that are still on TCP get another turn.
@@ -10,13 +9,13 @@ const RETRY_MS: u64 = 1_000;
 
 #[derive(Default)]
 pub(super) struct OfferQueue {
-    connecting: SortedMap<ConnId, SocketAddr>,
+    connecting: BTreeMap<ConnId, SocketAddr>,
     /// Established connections that may use RDMA sooner or later.
-    candidates: SortedMap<ConnId, SocketAddr>,
+    candidates: BTreeMap<ConnId, SocketAddr>,
     /// Those that wait for their turn. Some may have closed since.
     queue: VecDeque<ConnId>,
     /// Connections of either direction that must stay on TCP: the peer has not proved its secret yet, or they are encrypted.
-    barred: SortedSet<ConnId>,
+    barred: BTreeSet<ConnId>,
     retry_at: Option<Mono>,
 }
 

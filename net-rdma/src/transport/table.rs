@@ -8,9 +8,9 @@
 
 use super::conn::{NegotiationPhase, RdmaConn};
 use crate::work_id::WorkOwner;
-use collections::{SortedMap, SortedSet};
 use reactor::invariant::{OrBug, holds};
 use reactor::{ConnId, Mono};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Range;
 
@@ -19,9 +19,9 @@ pub(super) struct ConnTable {
     entries: Vec<Option<Box<RdmaConn>>>,
     free: Vec<u16>,
     generation: u16,
-    by_id: SortedMap<ConnId, u16>,
+    by_id: BTreeMap<ConnId, u16>,
     /// The slots of entries that have not switched.
-    negotiating: SortedSet<u16>,
+    negotiating: BTreeSet<u16>,
     /// The slots of entries with something to post.
     dirty: Vec<u16>,
     awaiting_completions: usize,

@@ -8,8 +8,8 @@
 //! Both are kept in memory, so they need no space in the metadata's region. A sound cluster has neither.
 
 use super::layout::Level;
-use collections::{SortedMap, SortedSet};
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use wire::{NodeId, SessionId};
 
@@ -98,7 +98,7 @@ pub struct PeerFault {
 /// The faulty links of one node, by peer. A peer stays listed until probes of full size have shown the link to be sound.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct LinkReport {
-    pub peers: SortedMap<NodeId, PeerFault>,
+    pub peers: BTreeMap<NodeId, PeerFault>,
     /// The node has no file descriptor left, so it can neither make nor take a connection. That explains every cut link of it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_descriptors: bool,
@@ -152,15 +152,15 @@ pub struct ExcludedDomain {
 #[serde(default)]
 pub struct NetworkVerdict {
     /// An excluded node may also be down.
-    pub excluded: SortedMap<NodeId, Exclusion>,
+    pub excluded: BTreeMap<NodeId, Exclusion>,
     /// The largest domain of several hosts whose nodes are all excluded or down.
     pub domain: Option<ExcludedDomain>,
     /// Slow links for which nobody is excluded, because half of the hosts or more would have to be.
     pub widespread: Option<Evidence>,
     /// The excluded nodes that still act in some PG, which would otherwise stop or have no redundancy.
-    pub needed: SortedSet<NodeId>,
+    pub needed: BTreeSet<NodeId>,
     /// The PGs that have enough members up, of which none reaches enough of the others.
     pub partitioned_pgs: u32,
     /// The last probation of each node that has returned lately, in milliseconds. Its next one is twice as long.
-    pub returned: SortedMap<NodeId, u64>,
+    pub returned: BTreeMap<NodeId, u64>,
 }

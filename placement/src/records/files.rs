@@ -14,9 +14,9 @@ pub use super::directory_export::{ExportPath, ExportedDirectory, HandleKey, Inva
 pub use super::network::{Network, NotANetwork};
 
 use super::map::key;
-use collections::SortedMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use wire::{ImageId, SessionId};
 
@@ -325,7 +325,7 @@ pub struct Service {
     pub may_lead: bool,
     /// Why it has failed to lead these file systems.
     #[serde(default)]
-    pub failures: SortedMap<ImageId, String>,
+    pub failures: BTreeMap<ImageId, String>,
     /// Why it cannot take the service address, if so.
     #[serde(default)]
     pub address_failure: Option<String>,
@@ -342,10 +342,10 @@ pub struct S3Service {
     /// The stores at whose ports it listens.
     pub stores: Vec<ImageId>,
     /// For each store at whose port it does not listen, the reason.
-    pub failures: SortedMap<ImageId, String>,
+    pub failures: BTreeMap<ImageId, String>,
     /// The same failures, for programs.
-    #[serde(skip_serializing_if = "SortedMap::is_empty")]
-    pub failure_codes: SortedMap<ImageId, ListenFailure>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub failure_codes: BTreeMap<ImageId, ListenFailure>,
 }
 
 impl S3Service {

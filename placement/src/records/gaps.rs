@@ -8,8 +8,8 @@
 
 use super::layers::Lineage;
 use super::map::mix;
-use collections::{SortedMap, SortedSet};
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, Layer, PoolId};
 
 /// A head with fewer gaps keeps them all. Also the most that one report names.
@@ -26,7 +26,7 @@ pub struct EmptyGaps {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<PoolId>,
     /// The upper end of each gap.
-    pub ends: SortedSet<Layer>,
+    pub ends: BTreeSet<Layer>,
     /// How many PGs its pool has.
     pub pg_count: u32,
     /// Which of them this is true of, as the sum of a hash of each: a list would grow with the cluster.
@@ -36,7 +36,7 @@ pub struct EmptyGaps {
 impl EmptyGaps {
     /// Of no PG yet.
     pub fn new(image: ImageId, pg_count: u32) -> Self {
-        Self { image, pool: None, ends: SortedSet::new(), pg_count, pgs: 0 }
+        Self { image, pool: None, ends: BTreeSet::new(), pg_count, pgs: 0 }
     }
 
     /// It is true of this PG, too.
@@ -46,7 +46,7 @@ impl EmptyGaps {
 
     /// What several reports say together: one for each image and pool.
     pub fn join<'a>(reports: impl Iterator<Item = &'a Self>) -> Vec<Self> {
-        let mut joined: SortedMap<(ImageId, Option<PoolId>), Self> = SortedMap::new();
+        let mut joined: BTreeMap<(ImageId, Option<PoolId>), Self> = BTreeMap::new();
         for report in reports {
             let sum = joined
                 .entry((report.image, report.pool))

@@ -4,9 +4,9 @@
 //! makes the primary start afresh.
 
 use super::absentee::Absence;
-use collections::{SortedMap, SortedSet};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use wire::{Epoch, ImageId, Layer, ObjectId, PgId, PoolId, SliceId};
 
@@ -31,7 +31,7 @@ pub fn parse_late_key(key: &str) -> Option<PgId> {
 }
 
 /// The late copies of a PG.
-pub type LateCopies = SortedMap<SliceId, LateCopy>;
+pub type LateCopies = BTreeMap<SliceId, LateCopy>;
 
 /// What became of one copy's writes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -58,10 +58,10 @@ pub struct Resolution {
     /// The first epoch after it. Nothing that is written from then on is given up.
     pub epoch: Epoch,
     /// The objects that the person was shown. `ConflictChoice::Late` overwrites no others, except in `volumes`.
-    pub objects: SortedSet<ListedObject>,
+    pub objects: BTreeSet<ListedObject>,
     /// The file systems and stores whose late state was chosen as a whole, now or earlier, each with the `epoch` of that decision.
-    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
-    pub volumes: SortedMap<ImageId, Epoch>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub volumes: BTreeMap<ImageId, Epoch>,
 }
 
 impl Resolution {
@@ -124,7 +124,7 @@ impl From<ObjectId> for ListedObject {
 #[serde(default)]
 pub struct ObjectList {
     /// Those objects.
-    pub objects: SortedSet<ListedObject>,
+    pub objects: BTreeSet<ListedObject>,
     /// There are further ones.
     pub more: bool,
 }

@@ -9,9 +9,9 @@
 //! | `/flattening/IMAGE` | bytes done, while a clone is being flattened |
 //! | `/seen/NODE` | [`Seen`], bound to the node's lease |
 
-use collections::{SortedMap, SortedSet};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::layers::SpaceKey;
 use wire::{HoldNumber, ImageId, Layer, NodeId, PoolId, Revision};
 
@@ -283,11 +283,11 @@ pub struct ImageOptions {
     /// The image.
     pub image: ImageId,
     /// For people and platforms.
-    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
-    pub labels: SortedMap<String, String>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
     /// Periods in seconds, and how many snapshots of each are kept.
-    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
-    pub schedule: SortedMap<u64, u32>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub schedule: BTreeMap<u64, u32>,
     /// The time of day from which the periods count, in seconds after midnight UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at_s: Option<u32>,
@@ -319,8 +319,8 @@ pub struct ImageOptions {
 #[serde(default)]
 pub struct ImageSettings {
     /// See `ImageOptions::labels`.
-    #[serde(skip_serializing_if = "SortedMap::is_empty")]
-    pub labels: SortedMap<String, String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
     /// See `ImageOptions::schedule`. These are pairs, because a flattened struct cannot read numbers that are keys.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub schedule: Vec<(u64, u32)>,
@@ -421,14 +421,14 @@ pub struct Seen {
     /// All its data cores act on the records up to this revision. One that all live nodes have seen is *settled*.
     pub revision: Revision,
     /// Some of the images whose layers it is compacting, and the byte that it has reached in each.
-    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
-    pub compacting: SortedMap<ImageId, u64>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub compacting: BTreeMap<ImageId, u64>,
     /// Some of the images that it cannot serve, because a record of their layers is missing or damaged.
-    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
-    pub unusable: SortedSet<ImageId>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unusable: BTreeSet<ImageId>,
     /// The scheduled and temporary snapshots that its clients have open.
-    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
-    pub read: SortedSet<(ImageId, Layer)>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub read: BTreeSet<(ImageId, Layer)>,
     /// For some of the images with many gaps, those that are empty in the PGs that it leads.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub empty_gaps: Vec<super::gaps::EmptyGaps>,

@@ -7,9 +7,9 @@
 //! | `/layout/pools/ID` | [`Spread`] | `pool create` / `set` |
 
 use super::map::FailureDomain;
-use collections::SortedMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use wire::{DiskUuid, NodeId, PoolId};
 
 /// Prefix of all these keys.
@@ -73,7 +73,7 @@ impl std::fmt::Display for Level {
 /// Where a node stands: a label for each level that it has. A label names one domain in the whole cluster.
 ///
 /// A host without a label could stand anywhere, so it takes nothing of the pools that spread over that level.
-pub type Location = SortedMap<Level, String>;
+pub type Location = BTreeMap<Level, String>;
 
 /// A factor on a disk's size, in thousandths.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, JsonSchema)]
@@ -168,11 +168,11 @@ impl Spread {
 pub struct Layout {
     /// By node.
     #[serde(default)]
-    pub nodes: SortedMap<NodeId, Location>,
+    pub nodes: BTreeMap<NodeId, Location>,
     /// By disk.
     #[serde(default)]
-    pub disks: SortedMap<DiskUuid, DiskTraits>,
+    pub disks: BTreeMap<DiskUuid, DiskTraits>,
     /// By pool.
     #[serde(default)]
-    pub pools: SortedMap<PoolId, Spread>,
+    pub pools: BTreeMap<PoolId, Spread>,
 }

@@ -14,8 +14,8 @@ pub use known::{KnownLosses, LOSS_INDEX, LossIndex};
 
 use super::files::{DATA_AT, VOLUME_BYTES};
 use super::map::{PG_STRIPE_OBJECTS, pg_of};
-use collections::{SortedMap, SortedSet};
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use wire::{BLOCK_BYTES, ImageId, OBJECT_BYTES, ObjectId, PoolId};
 
@@ -38,15 +38,15 @@ pub struct Loss {
     pub pool: PoolId,
     /// The pool's count at the time, so that a later split changes nothing.
     pub pg_count: u32,
-    pub pgs: SortedSet<u32>,
+    pub pgs: BTreeSet<u32>,
     /// Tells two losses of the same PGs apart: the sum of their epochs, and of the revision of a pending restore.
     pub epochs: u64,
     /// The images that had only their names in this pool.
-    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
-    pub names_of: SortedSet<ImageId>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub names_of: BTreeSet<ImageId>,
     /// The images that had only their data in this pool.
-    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
-    pub data_of: SortedSet<ImageId>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub data_of: BTreeSet<ImageId>,
 }
 
 /// A checksum that tells losses apart.
@@ -80,7 +80,7 @@ impl Loss {
 pub struct AcceptedLoss {
     pub loss: Loss,
     /// For each volume, the images in that pool whose data it reads: its own, and its ancestors'.
-    pub volumes: SortedMap<ImageId, Vec<ImageId>>,
+    pub volumes: BTreeMap<ImageId, Vec<ImageId>>,
 }
 
 /// What is known of the damage in a volume.
@@ -103,7 +103,7 @@ pub enum VolumeVerdict {
 pub struct VolumeLosses {
     /// The oldest comes first. They stay for the sake of earlier snapshots, whose ledgers lack them.
     pub accepted: Vec<AcceptedLoss>,
-    pub verdicts: SortedMap<ImageId, VolumeVerdict>,
+    pub verdicts: BTreeMap<ImageId, VolumeVerdict>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -142,7 +142,7 @@ pub struct Ledger {
     /// What was recorded of lower addresses is gone, so all of them are suspect.
     unknown_below: u64,
     /// The losses without a description that `unknown_below` stands for, each with the volume that it has hit.
-    undescribed: SortedSet<(ImageId, LossId)>,
+    undescribed: BTreeSet<(ImageId, LossId)>,
 }
 
 impl Ledger {

@@ -35,9 +35,9 @@ use super::failure::DiskFailure;
 use super::features::{Announcement, Feature, Unsupported};
 pub use super::pg_record::PgRecord;
 use super::state::SliceCondition;
-use collections::SortedMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use wire::shard::Code;
 use wire::{ClusterId, DiskUuid, Epoch, ImageId, NodeId, ObjectId, PgId, PoolId, SessionId, SliceId};
@@ -471,8 +471,8 @@ pub struct Live {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub diverged_metadata: Option<String>,
     /// Disks that are larger than when they were prepared, and by how many bytes.
-    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
-    pub grown: SortedMap<DiskUuid, u64>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub grown: BTreeMap<DiskUuid, u64>,
     /// Slices whose index has outgrown their share of an SSD.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ssd_share_full: Vec<SliceId>,
@@ -596,9 +596,9 @@ impl Settings {
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct NodeStats {
     /// PGs this node is primary of, by `POOL.INDEX`.
-    pub pgs: SortedMap<String, PgStat>,
+    pub pgs: BTreeMap<String, PgStat>,
     /// Its slices, by number.
-    pub slices: SortedMap<String, SliceStat>,
+    pub slices: BTreeMap<String, SliceStat>,
     /// Its wall clock when it said this, in milliseconds since 1970: see `control::clock`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wall_ms: Option<u64>,
@@ -609,8 +609,8 @@ pub struct NodeStats {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_io_uring: bool,
     /// The health of the NVMe drives beneath its disks, as far as it may read that.
-    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
-    pub nvme: SortedMap<DiskUuid, super::nvme::NvmeHealth>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub nvme: BTreeMap<DiskUuid, super::nvme::NvmeHealth>,
     /// The object copies that its primaries have lately recovered in a minute, while some are missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovered_per_minute: Option<std::num::NonZeroU64>,

@@ -1,9 +1,9 @@
 //! The record of a placement group.
 
 use super::absentee::{ABSENTEES_MAX, Absence, Absentee, AbsenteeUpdate};
-use collections::{SortedMap, SortedSet};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::shard::Position;
 use wire::{Epoch, SessionId, SliceId};
 
@@ -41,8 +41,8 @@ pub struct PgRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub whole_at: Option<Epoch>,
     /// In a coded pool, which shard each slice holds that the record names.
-    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
-    pub positions: SortedMap<SliceId, Position>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub positions: BTreeMap<SliceId, Position>,
     /// In a coded pool, the epoch in which a person accepted the loss of data: an object from before it of which no version has
     /// enough shards continues with what can be read of it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -217,7 +217,7 @@ impl PgRecord {
     }
 
     /// Every slice that is, is to be or may still be a member, once.
-    pub fn slices(&self) -> SortedSet<SliceId> {
+    pub fn slices(&self) -> BTreeSet<SliceId> {
         self.all_named().collect()
     }
 

@@ -9,9 +9,9 @@
 
 use super::map::Limits;
 use super::tenants::{patterns, tenant_in};
-use collections::SortedMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use wire::access::{Right, Rights};
 use wire::{NodeId, PoolId};
 
@@ -127,14 +127,14 @@ pub struct NodeUsage {
     /// How many PGs it has counted, as their primary.
     pub pgs: usize,
     /// The stored bytes in those PGs, by key, if the node publishes no shards.
-    pub keys: SortedMap<String, u64>,
+    pub keys: BTreeMap<String, u64>,
     /// The same by removed tenant.
-    #[serde(skip_serializing_if = "SortedMap::is_empty")]
-    pub removed_tenants: SortedMap<String, u64>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub removed_tenants: BTreeMap<String, u64>,
     /// The same by pool.
-    pub pools: SortedMap<PoolId, u64>,
+    pub pools: BTreeMap<PoolId, u64>,
     /// The leases that each key keeps through this node, rounded down.
-    pub leases: SortedMap<String, u64>,
+    pub leases: BTreeMap<String, u64>,
     /// The bytes that its metadata region has for new keys when it is empty, if it votes.
     pub metadata_capacity: Option<u64>,
 }

@@ -6,9 +6,9 @@
 //! | `/restored` | [`Restored`] | `meta restore` / `rebuild`; a node whose disks know a newer state; the leader's node; gone with `meta confirm` |
 //! | `/held/SLICE` | [`Held`] | the slice's node, when it is up; gone with `/restored` |
 
-use collections::{SortedMap, SortedSet};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use wire::shard::{Code, Position};
 use wire::{Epoch, GroupId, ImageId, NodeId, PgId, PoolId, Revision, SliceId};
@@ -48,14 +48,14 @@ pub struct Restored {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub begin_above: Option<Epoch>,
     /// A person does not wait for these slices any more.
-    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
-    pub without: SortedSet<SliceId>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub without: BTreeSet<SliceId>,
     /// The newest state that went into it. Version 0.3.0 does not say: then no other host's catalogue is taken.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<Source>,
     /// Images that can be read, and that a person should check before confirming.
-    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
-    pub doubts: SortedMap<ImageId, Doubt>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub doubts: BTreeMap<ImageId, Doubt>,
 }
 
 impl Restored {
@@ -211,19 +211,19 @@ pub struct Held {
     /// The highest epoch of a change on it.
     pub epoch: Epoch,
     /// Placement groups of which it holds something, for every restored pool.
-    pub pgs: SortedMap<PoolId, PgSet>,
+    pub pgs: BTreeMap<PoolId, PgSet>,
     /// The pools of which it holds shards.
-    #[serde(default, skip_serializing_if = "SortedMap::is_empty")]
-    pub shards: SortedMap<PoolId, HeldShards>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub shards: BTreeMap<PoolId, HeldShards>,
     /// Replicated pools that no record knows.
-    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
-    pub pools: SortedSet<PoolId>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub pools: BTreeSet<PoolId>,
     /// Images that no record knows, or that are larger here than there.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub images: Vec<HeldImage>,
     /// Images with changes above `Source::forked_above`.
-    #[serde(default, skip_serializing_if = "SortedSet::is_empty")]
-    pub forked: SortedSet<ImageId>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub forked: BTreeSet<ImageId>,
     /// It came after the placement groups had begun, and serving would destroy what only it may have.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub held_back: bool,
@@ -248,7 +248,7 @@ pub struct HeldShards {
     /// Its code.
     pub code: Code,
     /// The placement groups by the position of most of their shards here; none while the pool has no record.
-    pub pgs: SortedMap<Position, PgSet>,
+    pub pgs: BTreeMap<Position, PgSet>,
 }
 
 /// An image as its objects show it.
@@ -264,7 +264,7 @@ pub struct HeldImage {
 
 /// Numbers of placement groups, written as `0-7,9`.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct PgSet(pub SortedSet<u32>);
+pub struct PgSet(pub BTreeSet<u32>);
 
 impl Serialize for PgSet {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -289,7 +289,7 @@ impl Serialize for PgSet {
 impl<'de> Deserialize<'de> for PgSet {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
-        let mut all = SortedSet::new();
+        let mut all = BTreeSet::new();
         for part in text.split(',').filter(|part| !part.is_empty()) {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
             let range = first.parse::<u32>().ok().zip(last.parse::<u32>().ok());

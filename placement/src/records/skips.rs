@@ -11,8 +11,8 @@
 
 use super::layers::Layers;
 use super::map::NextId;
-use collections::SortedMap;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use wire::{ImageId, Layer, PoolId, Revision};
 
@@ -85,7 +85,7 @@ pub struct Skips {
     /// The oldest first.
     pub open: Vec<Skip>,
     /// The images of which something was indeed forgotten.
-    pub findings: SortedMap<ImageId, Forgotten>,
+    pub findings: BTreeMap<ImageId, Forgotten>,
 }
 
 impl Skips {

@@ -4,8 +4,8 @@
 //! [`NodeStalls`]. The key is bound to the node's lease, so it takes no room in the metadata's region, and it is absent while all is well.
 
 use super::connectivity::LinkFault;
-use collections::SortedSet;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use wire::{ImageId, NodeId, PoolId};
@@ -97,14 +97,14 @@ pub struct StalledRequests {
     /// How long the oldest has waited.
     pub waited_ms: u64,
     /// Their images, up to [`NAMED_IMAGES_MAX`].
-    pub images: SortedSet<ImageId>,
+    pub images: BTreeSet<ImageId>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_more_images: bool,
 }
 
 impl StalledRequests {
     pub fn new(image: ImageId, blocker: Blocker, count: u32, waited_ms: u64) -> Self {
-        Self { blocker, count, waited_ms, images: SortedSet::from([image]), has_more_images: false }
+        Self { blocker, count, waited_ms, images: BTreeSet::from([image]), has_more_images: false }
     }
 
     /// Adds other requests with the same blocker.

@@ -10,7 +10,7 @@
 //! can use.
 
 use super::files::Kind;
-use collections::SortedSet;
+use std::collections::BTreeSet;
 
 /// Prefix of the marks of tenants' keys.
 pub const TENANTS: &str = "/tenants/";
@@ -45,7 +45,7 @@ pub fn tenant_in(image_name: &str) -> Option<&str> {
 
 /// The tenants that have a record below one prefix.
 #[derive(Clone, Debug, Default)]
-pub struct TenantSet(SortedSet<String>);
+pub struct TenantSet(BTreeSet<String>);
 
 impl TenantSet {
     /// Follows the change of a key, and returns whether it lies below the prefix. A record counts whatever its value is.

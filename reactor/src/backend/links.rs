@@ -7,7 +7,7 @@ use super::clock;
 use super::stats::Counter;
 use crate::env::{CloseReason, ConnId, Delivery, Mono};
 use crate::probe::black_holes::BlackHoles;
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -216,11 +216,11 @@ struct Outage {
 
 #[derive(Default, Debug)]
 struct LinkRows {
-    links: SortedMap<ConnId, Link>,
+    links: BTreeMap<ConnId, Link>,
     /// Why RDMA broke on connections that end for it.
-    broken: SortedMap<ConnId, Arc<str>>,
+    broken: BTreeMap<ConnId, Arc<str>>,
     /// Of addresses that we connect to.
-    history: SortedMap<SocketAddr, LinkHistory>,
+    history: BTreeMap<SocketAddr, LinkHistory>,
     holes: BlackHoles,
 }
 

@@ -4,7 +4,7 @@
 //! The size is the cause if several new connections in a row are established, and each sticks at its very first large packet.
 
 use crate::env::{Delivery, Mono};
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 /// Bytes that pass every path: the payload of IPv6's smallest MTU.
@@ -30,7 +30,7 @@ pub(crate) struct Stall {
 
 /// The hosts under suspicion.
 #[derive(Default, Debug)]
-pub(crate) struct BlackHoles(SortedMap<IpAddr, Stall>);
+pub(crate) struct BlackHoles(BTreeMap<IpAddr, Stall>);
 
 impl BlackHoles {
     /// A connection that was established at `since` has ended.

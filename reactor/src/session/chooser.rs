@@ -8,7 +8,7 @@
 //!
 //! The owner decides when to leave a node, as that depends on what it has at stake: a map, a lease, or transactions in flight.
 
-use collections::SortedSet;
+use std::collections::BTreeSet;
 use wire::control::MetaRequest;
 
 /// Any key would do: only the answer matters, and its revision.
@@ -36,7 +36,7 @@ pub struct VoterChooser<T> {
     /// Each occurs once.
     candidates: Vec<(T, Rank)>,
     /// The candidates that were left in this round.
-    tried: SortedSet<T>,
+    tried: BTreeSet<T>,
     /// It need not be a candidate any more.
     current: Option<T>,
     preferred: Option<T>,
@@ -44,14 +44,14 @@ pub struct VoterChooser<T> {
 
 impl<T> Default for VoterChooser<T> {
     fn default() -> Self {
-        Self { candidates: Vec::new(), tried: SortedSet::new(), current: None, preferred: None }
+        Self { candidates: Vec::new(), tried: BTreeSet::new(), current: None, preferred: None }
     }
 }
 
 impl<T: Copy + Ord> VoterChooser<T> {
     /// Replaces the candidates, and returns whether they differ. One that is named twice keeps its first place and rank.
     pub fn set_candidates(&mut self, candidates: impl IntoIterator<Item = (T, Rank)>) -> bool {
-        let mut seen = SortedSet::new();
+        let mut seen = BTreeSet::new();
         let distinct = Vec::from_iter(candidates.into_iter().filter(|(node, _)| seen.insert(*node)));
 
         let differs = distinct != self.candidates;
@@ -103,7 +103,7 @@ impl<T: Copy + Ord> VoterChooser<T> {
 
     /// Leaves the current node, and returns the next. The only candidate follows itself.
     pub fn advance(&mut self) -> Option<T> {
-        let known: SortedSet<T> = self.candidates.iter().map(|(node, _)| *node).collect();
+        let known: BTreeSet<T> = self.candidates.iter().map(|(node, _)| *node).collect();
         self.tried.extend(self.current());
         self.tried.retain(|node| known.contains(node));
         if self.tried == known {
@@ -144,8 +144,8 @@ mod tests {
                 let mut chooser = chooser(&ranks, start);
                 let first = turns(&mut chooser, COUNT - 1);
                 assert!(first.is_sorted_by_key(|node| ranks[*node as usize]), "{ranks:?}: {first:?}");
-                assert_eq!(SortedSet::from_iter(first.into_iter().chain([start])).len(), COUNT);
-                assert_eq!(SortedSet::from_iter(turns(&mut chooser, COUNT)).len(), COUNT);
+                assert_eq!(BTreeSet::from_iter(first.into_iter().chain([start])).len(), COUNT);
+                assert_eq!(BTreeSet::from_iter(turns(&mut chooser, COUNT)).len(), COUNT);
             }
         }
     }

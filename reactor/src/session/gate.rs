@@ -4,8 +4,7 @@ use super::proof::{self, SealedHello};
 use super::{Accepted, Greeting, Identity};
 use crate::invariant::{OrBug, holds};
 use crate::{CloseReason, ConnId, Env, Frame, Mono, Protection};
-use collections::SortedMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use wire::access::{Caller, Clients, Denial, Keyring, SessionClaim};
@@ -23,7 +22,7 @@ const TOO_OLD_LOG_MS: u64 = 10_000;
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Denials {
     /// How many, by reason.
-    pub counts: SortedMap<Denial, u64>,
+    pub counts: BTreeMap<Denial, u64>,
     /// The last one, and who got it.
     pub last: Option<(Denial, SocketAddr)>,
 }
@@ -96,7 +95,7 @@ impl Gate {
     }
 
     fn evict_waiting(&mut self) -> Option<ConnId> {
-        let mut counts: SortedMap<IpAddr, usize> = SortedMap::new();
+        let mut counts: BTreeMap<IpAddr, usize> = BTreeMap::new();
         for (_, from) in &self.waiting {
             *counts.entry(*from).or_default() += 1;
         }

@@ -10,7 +10,7 @@
 
 use super::store_probe;
 use crate::{ConnId, Env, Mono, frames};
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use wire::Revision;
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
 use wire::subscription::{ASK_DIFFERENCE, is_covered};
@@ -61,7 +61,7 @@ struct PartialSnapshot {
 #[derive(Debug, Default)]
 pub struct MetaClient {
     /// Requests that this connection has not answered, and when they were sent.
-    pending: SortedMap<u64, Mono>,
+    pending: BTreeMap<u64, Mono>,
     /// What is subscribed to on this connection.
     prefixes: Vec<String>,
     /// The snapshot of `prefixes`, until it is complete.

@@ -4,8 +4,8 @@ use crate::answer::ApiError;
 use crate::paging::Rows;
 use crate::viewer::{CallerIdentity, KeyView};
 use bytes::Bytes;
-use collections::SortedMap;
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -53,7 +53,7 @@ type Slot = Rc<Mutex<Option<CacheEntry>>>;
 /// The cached reads of one key, by route and parameters.
 #[derive(Default)]
 pub(crate) struct ReadCache {
-    slots: RefCell<SortedMap<String, Slot>>,
+    slots: RefCell<BTreeMap<String, Slot>>,
 }
 
 impl ReadCache {
@@ -110,7 +110,7 @@ impl ReadCache {
 }
 
 /// Evicts an empty slot, or else the one with the oldest result. A slot whose read is in flight stays.
-fn evict_oldest(slots: &mut SortedMap<String, Slot>) {
+fn evict_oldest(slots: &mut BTreeMap<String, Slot>) {
     let idle_slots = slots.iter().filter_map(|(cache_key, slot)| {
         let Ok(entry) = slot.try_lock() else { return None };
         let ended = entry.as_ref().map(|entry| entry.ended);

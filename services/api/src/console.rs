@@ -9,9 +9,9 @@ use admin_cluster::Error;
 use admin_cluster::cluster::Cluster;
 use admin_cluster::error::{ErrorReport, doing};
 use admin_cluster::words::START_SERVE;
-use collections::SortedSet;
 use placement::access::ACCESS;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr};
 use std::os::linux::net::SocketAddrExt;
@@ -58,7 +58,7 @@ fn find_only_service() -> Result<SocketAddr, Error> {
     let table = read_system_bytes("/proc/net/unix").map_err(doing("look for services"))?;
     let name_start = format!(" @{SOCKET_PREFIX}");
 
-    let mut services = SortedSet::new();
+    let mut services = BTreeSet::new();
     for line in String::from_utf8_lossy(&table).lines() {
         if let Some((_, address)) = line.split_once(&name_start)
             && let Ok(address) = address.parse::<SocketAddr>()

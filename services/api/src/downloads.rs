@@ -7,12 +7,12 @@ use crate::service::{Caller, Service};
 use crate::sessions::{DOWNLOAD_LIFETIME, TokenKind};
 use crate::viewer::MirrorScope;
 use admin_volumes::objects::{self, attachment};
-use collections::SortedMap;
 use hyper::header::{CONTENT_DISPOSITION, HeaderValue};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
+use std::collections::BTreeMap;
 
 const TICKET: &str = "ticket";
 
@@ -36,7 +36,7 @@ pub(crate) struct DownloadTicket {
 
 /// The query that names an object, in a canonical form.
 fn query_of(object: &Fields) -> String {
-    let given = SortedMap::from_iter(object.iter().filter_map(|(name, value)| Some((name, value.as_str()?))));
+    let given = BTreeMap::from_iter(object.iter().filter_map(|(name, value)| Some((name, value.as_str()?))));
     let pairs =
         given.iter().map(|(name, text)| format!("{name}={}", utf8_percent_encode(text, NON_ALPHANUMERIC)));
     Vec::from_iter(pairs).join("&")

@@ -6,12 +6,12 @@ use crate::answer::ApiError;
 use admin_cluster::Error;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use collections::SortedMap;
 use meta::image_order::{ImageSearch, SortValue};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 
 const DEFAULT_PAGE_ITEMS: usize = 100;
 const PAGE_ITEMS_MAX: usize = 1000;
@@ -223,7 +223,7 @@ pub(crate) struct Rows {
 impl Rows {
     pub fn new<T: Serialize>(order: ListingFields, items: Vec<T>) -> Result<Self, Error> {
         let mut rows = Vec::new();
-        let mut occurrences = SortedMap::new();
+        let mut occurrences = BTreeMap::new();
 
         for item in items {
             let item = serde_json::to_value(item)?;

@@ -15,9 +15,9 @@ use admin_cluster::cluster::{Cluster, Contact};
 use admin_cluster::context::Context;
 use admin_cluster::{Error, Kind};
 use admin_reports::rates::Sampler;
-use collections::SortedMap;
 use drystone::KeySource;
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -107,15 +107,15 @@ pub(crate) struct Service {
     master_key_file: Option<PathBuf>,
     /// The addresses of nodes that were up recently. Those that the service was started with may be gone.
     live_nodes: RefCell<Option<String>>,
-    active_keys: RefCell<SortedMap<Digest, Rc<KeyState>>>,
+    active_keys: RefCell<BTreeMap<Digest, Rc<KeyState>>>,
     /// The role that each key had when it was last accepted.
-    accepted_keys: RefCell<SortedMap<Digest, KeyRole>>,
+    accepted_keys: RefCell<BTreeMap<Digest, KeyRole>>,
     /// New keys have permits of their own, so that a flood of wrong ones cannot lock out the accepted ones.
     new_key_checks: Arc<Semaphore>,
     accepted_key_checks: Arc<Semaphore>,
     reads: PermitPools,
     changes: PermitPools,
-    changes_by_key: RefCell<SortedMap<Digest, Arc<Semaphore>>>,
+    changes_by_key: RefCell<BTreeMap<Digest, Arc<Semaphore>>>,
     /// When the last change ended. Nothing that was read before then is served again.
     last_change: Cell<Instant>,
 }

@@ -3,9 +3,9 @@
 use admin_cluster::Error;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use collections::{SortedMap, SortedSet};
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
 use wire::access::Key;
@@ -95,9 +95,9 @@ impl Ticket {
 #[derive(Default)]
 pub(crate) struct Sessions {
     /// The tickets, by the digests of their tokens.
-    tickets: SortedMap<Digest, Ticket>,
+    tickets: BTreeMap<Digest, Ticket>,
     /// The tokens that have ended here, and that other services may still accept.
-    pub withdrawn: SortedSet<Digest>,
+    pub withdrawn: BTreeSet<Digest>,
 }
 
 impl Sessions {
@@ -120,7 +120,7 @@ impl Sessions {
 
     /// A key at its own limit gives up one of its tickets. At the total limit, the key that has most does.
     fn owner_to_evict(&self, requester: Digest) -> Option<Digest> {
-        let mut counts = SortedMap::<Digest, usize>::new();
+        let mut counts = BTreeMap::<Digest, usize>::new();
         for ticket in self.tickets.values() {
             *counts.entry(ticket.owner).or_default() += 1;
         }

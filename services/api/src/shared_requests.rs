@@ -14,10 +14,10 @@ use admin_cluster::cluster::{Contact, decode};
 use admin_cluster::context::Context;
 use admin_cluster::error::Failure;
 use admin_cluster::{Error, Kind};
-use collections::SortedMap;
 use meta::API_REQUESTS;
 use meta::txn::put;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use wire::access::{KeyRole, Rights};
 use wire::control::{KeyValue, MetaRequest, Write};
 
@@ -58,7 +58,7 @@ struct Response<T> {
 /// The records that have to go before one is added: the expired ones, or at the limit the oldest of the key that has most.
 fn surplus(items: &[KeyValue], now_ms: u64) -> Vec<&KeyValue> {
     let mut surplus = Vec::new();
-    let mut by_owner: SortedMap<String, Vec<&KeyValue>> = SortedMap::new();
+    let mut by_owner: BTreeMap<String, Vec<&KeyValue>> = BTreeMap::new();
     for item in items {
         match decode::<Record>(item) {
             Ok(record) if !record.has_expired(now_ms) => by_owner.entry(record.owner).or_default().push(item),

@@ -11,11 +11,11 @@ use crate::viewer::connect_with_timeout;
 use crate::workers::{PermitPools, acquire, semaphore, spawn_worker};
 use admin_cluster::Error;
 use admin_cluster::cluster::{Cluster, Contact};
-use collections::SortedMap;
 use placement::files::SERVICES;
 use reactor::Mono;
 use reactor::session::LeaseHolder;
 use std::cell::{RefCell, RefMut};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -37,7 +37,7 @@ pub(crate) struct SharedSessions {
     lookups: Arc<Semaphore>,
     upkeep: Arc<Semaphore>,
     /// These only schedule renewals. A logout at any service revokes a lease, so `redeem` relies on none and reads the record.
-    leases: RefCell<SortedMap<Digest, LeaseHolder>>,
+    leases: RefCell<BTreeMap<Digest, LeaseHolder>>,
     /// The origin of their clock.
     started: Instant,
 }

@@ -7,11 +7,11 @@ use admin_cluster::context::{Bar, Context, ProgressEvent};
 use admin_cluster::error::ErrorReport;
 use admin_cluster::plan::Plan;
 use admin_cluster::{Error, Kind};
-use collections::SortedMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -362,7 +362,7 @@ impl Task {
 #[derive(Default)]
 pub(crate) struct Tasks {
     /// The tasks of each key, with the oldest first.
-    by_owner: SortedMap<Digest, Vec<Rc<Task>>>,
+    by_owner: BTreeMap<Digest, Vec<Rc<Task>>>,
 }
 
 impl Tasks {

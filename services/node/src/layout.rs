@@ -10,8 +10,8 @@ pub(crate) mod tests;
 pub use hardware::{Drive, LogicalCpu, Medium, NumaNode, Processors, parse_cpu_list};
 
 use crate::config::CORES_MAX;
-use collections::{SortedMap, SortedSet};
 use reactor::backend::Cpu;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Hard disks that need as much of a core as one SSD.
 const HARD_DISKS_PER_CORE: usize = 4;
@@ -119,7 +119,7 @@ impl Layout {
 /// Lets like drives exchange their owners, so that each core has slices of as few numbers as possible. The members of a PG lie on
 /// slices of one number (`placement::rails`), so such a core has few partners on other hosts.
 fn sort_into_rails(drives: &[Drive], owners: &mut [Vec<u16>]) {
-    let mut alike: SortedMap<_, Vec<&mut Vec<u16>>> = SortedMap::new();
+    let mut alike: BTreeMap<_, Vec<&mut Vec<u16>>> = BTreeMap::new();
     for (drive, owners) in drives.iter().zip(owners) {
         alike.entry((drive.numa_node, drive.slices)).or_default().push(owners);
     }
@@ -148,7 +148,7 @@ fn demand(drives: &[Drive]) -> Vec<Option<NumaNode>> {
 
 /// The first allowed CPU of each physical core. Two threads that poll on one core would halve each other's speed.
 fn physical_cores(processors: &Processors) -> Vec<usize> {
-    let mut seen = SortedSet::new();
+    let mut seen = BTreeSet::new();
     processors.allowed.iter().copied().filter(|cpu| seen.insert(processors.cpu(*cpu).physical_core)).collect()
 }
 

@@ -6,7 +6,6 @@ use crate::metadata_backup::{self, Backup, FoundJournal};
 use crate::{Error, found, own_secret};
 use admin_cluster::access::new_secret;
 use admin_cluster::context::Context;
-use collections::{SortedMap, SortedSet};
 use engine_control::restored::{OmittedRecords, RestoredState, restore, state_to_rebuild};
 use engine_store::DiskLabel;
 use meta::date::date;
@@ -14,6 +13,7 @@ use meta::txn::counted;
 use placement::access::KEYS;
 use placement::restored::{RESTORED, Restored};
 use reactor::backend::DiskFile;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
 use support_os::deadline::wall_ms;
@@ -30,7 +30,7 @@ struct DiskSurvey {
     /// The newest state of the metadata on any of them.
     newest: Option<Backup>,
     /// The metadata groups that they belong to.
-    belongs: SortedSet<GroupId>,
+    belongs: BTreeSet<GroupId>,
     /// Disks that could not be read, and why.
     unread: Vec<String>,
 }
@@ -248,7 +248,7 @@ fn in_words(
     {
         lines.push(format!("  {}", counted(count, "snapshot", "snapshots")));
     }
-    let mut damaged: SortedMap<String, Vec<&str>> = SortedMap::new();
+    let mut damaged: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for (image, why) in images.iter().filter_map(|image| Some((image, image.damaged?))) {
         damaged.entry(why.to_string()).or_default().push(&image.name);
     }

@@ -5,10 +5,10 @@ use admin_cluster::cluster::Contact;
 use admin_transfer::backup::promotion;
 use admin_transfer::backup::run::{RunScope, run};
 use admin_transfer::backup::watch::watch;
-use collections::SortedMap;
 use meta::backup::Job;
 use meta::view::View;
 use reactor::{Backoff, Mono};
+use std::collections::BTreeMap;
 use support_os::supervised::SupervisedThread;
 
 /// The interval at which the jobs are polled.
@@ -76,7 +76,7 @@ impl JobThreads {
 
 pub(crate) struct BackupJobs {
     contact: Contact,
-    jobs: SortedMap<String, JobThreads>,
+    jobs: BTreeMap<String, JobThreads>,
     finisher: SupervisedThread<Error>,
     poll_at: Mono,
 }
@@ -85,7 +85,7 @@ impl BackupJobs {
     pub(crate) fn new(contact: &Contact) -> Self {
         Self {
             contact: contact.clone(),
-            jobs: SortedMap::new(),
+            jobs: BTreeMap::new(),
             finisher: SupervisedThread::new("promotion", PAUSE, Mono(0)),
             poll_at: Mono(0),
         }

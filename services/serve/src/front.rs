@@ -1,9 +1,9 @@
 //! The connections of gateways to one leader: authentication, the check of each call's rights, and the way back for answers.
 
 use crate::lead::{CallOf, CallOrigin, Lead};
-use collections::SortedMap;
 use reactor::session::{Accepted, Gate, HandshakeEvent, Identity};
 use reactor::{CloseReason, ConnId, Env, Event, Frame, frames};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use volume::ReplyTo;
@@ -61,7 +61,7 @@ pub(crate) struct Frontend<L: Lead> {
     identity: Identity<'static>,
     gate: Gate,
     admission: Admission,
-    connections: SortedMap<ConnId, GatewayConnection>,
+    connections: BTreeMap<ConnId, GatewayConnection>,
     /// What the leader has yet to take, in order.
     pub events: Vec<FrontendEvent<CallOf<L>>>,
 }
@@ -77,7 +77,7 @@ impl<L: Lead> Frontend<L> {
             },
             gate: Gate::new(admission.keyring.clone()),
             admission,
-            connections: SortedMap::new(),
+            connections: BTreeMap::new(),
             events: Vec::new(),
         }
     }

@@ -9,7 +9,6 @@ mod rpcbind;
 
 pub use local_users::LocalUsers;
 
-use collections::{SortedMap, SortedSet};
 use connection::{Connection, RequestTask, send_reply};
 use files_gateway::{Gateway, TaskId};
 use files_nfs::xdr::Writer;
@@ -17,6 +16,7 @@ use files_nfs::{Callback, Peer, Request, Server};
 use host::NfsHost;
 use reactor::{ConnId, Event, Framing, Mono, NetError, Token};
 use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
 
@@ -47,9 +47,9 @@ pub(crate) struct NfsStats {
 
 #[derive(Default)]
 struct ConnectionTable {
-    open: SortedMap<ConnId, Connection>,
+    open: BTreeMap<ConnId, Connection>,
     /// The connections that the next flush looks at, because they have something unread or unsent.
-    active: SortedSet<ConnId>,
+    active: BTreeSet<ConnId>,
     /// Invariant: this is the sum of `Connection::memory_bytes` over all open connections.
     memory_bytes: usize,
     last_request_id: u64,

@@ -1,7 +1,6 @@
 //! What a service polls from the metadata, since no watch reports it: the pools' space, what quotas leave, and the cluster's date.
 
 use client::AdminTicket;
-use collections::{SortedMap, SortedSet};
 use meta::clock::{CLOCK, CLOCK_INTERVAL_MS, ClockReading, ClusterTime};
 use meta::selection::NODE_REPORTS;
 use meta::txn::{Keys, forecast::NodeReports};
@@ -9,6 +8,7 @@ use meta::usage::{AccountUsage, KeyScope, UsageQuery, UsageReport};
 use meta::view::View;
 use reactor::Mono;
 use s3::RunningTime;
+use std::collections::{BTreeMap, BTreeSet};
 use volume::Now;
 use volume_client::EventLoop;
 use wire::ImageId;
@@ -55,7 +55,7 @@ fn quota_left(report: &UsageReport, view: &View, volume: ImageId) -> Option<u64>
 /// The requests of one poll, and their replies so far.
 struct PollRound {
     started_at: Mono,
-    pending: SortedSet<AdminTicket>,
+    pending: BTreeSet<AdminTicket>,
     /// The request among them that a node may decline.
     selection: Option<AdminTicket>,
     keys: Keys,
@@ -80,7 +80,7 @@ pub(crate) struct ClusterReadings {
     pub reports: NodeReports,
     pub date: Option<ClusterDate>,
     /// The bytes that quotas of keys and pools leave to the volumes that this service leads.
-    pub quota_left: SortedMap<ImageId, u64>,
+    pub quota_left: BTreeMap<ImageId, u64>,
     round: Option<PollRound>,
     /// This request is not part of the round, so that the date never waits for it.
     usage_request: Option<UsageRequest>,
@@ -89,9 +89,9 @@ pub(crate) struct ClusterReadings {
 impl ClusterReadings {
     pub(crate) fn new() -> Self {
         Self {
-            reports: NodeReports(SortedMap::new()),
+            reports: NodeReports(BTreeMap::new()),
             date: None,
-            quota_left: SortedMap::new(),
+            quota_left: BTreeMap::new(),
             round: None,
             usage_request: None,
         }
@@ -103,7 +103,7 @@ impl ClusterReadings {
             return;
         }
 
-        let mut pending = SortedSet::new();
+        let mut pending = BTreeSet::new();
         let mut selection = None;
         for prefix in ClockReading::reads() {
             let is_selection = prefix == NODE_REPORTS;

@@ -2,13 +2,13 @@
 
 use admin_cluster::Error;
 use admin_cluster::cluster::Contact;
-use collections::SortedMap;
 use meta::problems::bad_data_digest;
 use meta::view::View;
 use placement::files::Kind;
 use placement::losses::VolumeVerdict;
 use reactor::{Backoff, Mono};
 use serve_election::PartFailure;
+use std::collections::BTreeMap;
 use support_os::supervised::SupervisedThread;
 use wire::ImageId;
 
@@ -102,13 +102,13 @@ impl Schedule {
 /// One check runs at a time.
 pub(crate) struct Rechecks {
     contact: Contact,
-    schedules: SortedMap<ImageId, Schedule>,
+    schedules: BTreeMap<ImageId, Schedule>,
     poll_at: Mono,
 }
 
 impl Rechecks {
     pub(crate) fn new(contact: &Contact) -> Self {
-        Self { contact: contact.clone(), schedules: SortedMap::new(), poll_at: Mono(0) }
+        Self { contact: contact.clone(), schedules: BTreeMap::new(), poll_at: Mono(0) }
     }
 
     /// `led` has the volumes that this service leads, each with its leader's count of commits.

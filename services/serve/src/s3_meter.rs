@@ -7,13 +7,13 @@ use crate::locked;
 use admin_cluster::Error;
 use admin_cluster::cluster::Contact;
 use admin_reports::s3_traffic::TrafficWriter;
-use collections::SortedMap;
 use meta::s3_traffic::S3Traffic;
 use meta::view::View;
 use placement::tenants::tenant_in;
 use reactor::{Backoff, Mono};
 use s3_http::{EndpointCounters, EndpointStats};
 use serve_election::PartFailure;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use support_os::supervised::SupervisedThread;
 use wire::{ImageId, SessionId};
@@ -63,9 +63,9 @@ struct MeteredStore {
 
 pub(crate) struct Meter {
     contact: Contact,
-    stores: SortedMap<ImageId, MeteredStore>,
+    stores: BTreeMap<ImageId, MeteredStore>,
     /// What has not been handed to the writer.
-    unwritten: SortedMap<String, S3Traffic>,
+    unwritten: BTreeMap<String, S3Traffic>,
     /// The thread locks it for a whole round.
     writer: Arc<Mutex<TrafficWriter>>,
     thread: SupervisedThread<Error>,
@@ -77,8 +77,8 @@ impl Meter {
     pub(crate) fn new(contact: &Contact, session: SessionId) -> Self {
         Self {
             contact: contact.clone(),
-            stores: SortedMap::new(),
-            unwritten: SortedMap::new(),
+            stores: BTreeMap::new(),
+            unwritten: BTreeMap::new(),
             writer: Arc::new(Mutex::new(TrafficWriter::new(session))),
             thread: SupervisedThread::new("S3 traffic", Backoff::constant(PAUSE_MS), Mono(0)),
             write_at: Mono(0),

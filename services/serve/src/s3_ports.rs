@@ -2,10 +2,10 @@
 
 use crate::s3_routes::{PortTarget, Shutdown};
 use admin_cluster::files::ReservedPorts;
-use collections::SortedMap;
 use placement::files::ListenFailure;
 use reactor::Mono;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use tokio::sync::watch;
@@ -67,8 +67,8 @@ pub(crate) struct PortRules {
 pub(crate) struct Ports {
     ip: IpAddr,
     backlog: i32,
-    open: SortedMap<PortTarget, OpenPort>,
-    pub failures: SortedMap<PortTarget, PortFailure>,
+    open: BTreeMap<PortTarget, OpenPort>,
+    pub failures: BTreeMap<PortTarget, PortFailure>,
 }
 
 /// Fails if a program listens at an address. Unlike listening, this does not keep a server from starting there.
@@ -81,7 +81,7 @@ fn check_free(address: SocketAddr) -> io::Result<()> {
 
 impl Ports {
     pub(crate) fn new(ip: IpAddr, backlog: i32) -> Self {
-        Self { ip, backlog, open: SortedMap::new(), failures: SortedMap::new() }
+        Self { ip, backlog, open: BTreeMap::new(), failures: BTreeMap::new() }
     }
 
     pub(crate) fn open(&self) -> impl Iterator<Item = (PortTarget, u16)> {
@@ -95,7 +95,7 @@ impl Ports {
     /// Opens and closes ports, so that exactly these are open as far as they can be. Returns the new ones.
     pub(crate) fn reconcile(
         &mut self,
-        wanted: &SortedMap<PortTarget, u16>,
+        wanted: &BTreeMap<PortTarget, u16>,
         rules: &PortRules,
     ) -> Vec<NewListener> {
         self.open.retain(|target, port| {

@@ -1,11 +1,11 @@
 //! The stores that a service answers for, and how its workers find the store of a request.
 
 use crate::master_key::NeededMasterKey;
-use collections::SortedMap;
 use meta::s3_endpoint::DomainOwners;
 use s3_gateway::Gateway;
 use s3_http::{DoubtfulPolicies, Endpoint, EndpointConfig, EndpointCounters, StoreDirectory, host_name};
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -43,7 +43,7 @@ pub(crate) struct StoreContext {
 /// All workers get a new table whenever a store comes, goes or changes its names.
 #[derive(Default)]
 pub(crate) struct RouteTable {
-    pub stores: SortedMap<ImageId, Arc<StoreContext>>,
+    pub stores: BTreeMap<ImageId, Arc<StoreContext>>,
     pub owners: DomainOwners,
 }
 
@@ -60,7 +60,7 @@ pub(crate) enum PortTarget {
 pub(crate) struct WorkerRoutes {
     gateway: Gateway,
     table: RefCell<Arc<RouteTable>>,
-    endpoints: RefCell<SortedMap<ImageId, Rc<Endpoint>>>,
+    endpoints: RefCell<BTreeMap<ImageId, Rc<Endpoint>>>,
     is_cut_off: Arc<AtomicBool>,
 }
 

@@ -9,7 +9,6 @@ use crate::s3_worker::{PortContext, S3Worker, WorkerCommand, WorkerHandle, total
 use crate::{Settings, access_log, client_error};
 use admin_cluster::Error;
 use admin_cluster::files::strip_volume_prefix;
-use collections::SortedMap;
 use meta::problems::why_leaderless;
 use meta::s3_endpoint::{Claimant, DomainOwners, EndpointSettings};
 use meta::services::{LISTED_MASTER_KEYS_MAX, S3Ports};
@@ -22,6 +21,7 @@ use s3_gateway::StoreProtocol;
 use s3_http::{EndpointConfig, SpaceLimit, StoreCondition, TrustedProxies};
 use s3_protocol::KeyId;
 use serve_election::is_pool_full;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
@@ -57,7 +57,7 @@ struct StoreSpec {
 pub(crate) struct ServedStores {
     endpoint: EndpointSettings,
     /// The stores that can be reached on some port.
-    stores: SortedMap<ImageId, StoreSpec>,
+    stores: BTreeMap<ImageId, StoreSpec>,
 }
 
 impl ServedStores {
@@ -65,7 +65,7 @@ impl ServedStores {
     pub(crate) fn of(view: &View) -> Self {
         let endpoint = view.files.s3_endpoint.clone();
 
-        let mut stores = SortedMap::new();
+        let mut stores = BTreeMap::new();
         for (image, options) in view.volumes(Kind::Store) {
             if image.state() == ImageState::Ready && endpoint.port_of(&options).is_some() {
                 let spec = StoreSpec {
@@ -80,7 +80,7 @@ impl ServedStores {
         Self { endpoint, stores }
     }
 
-    fn ports(&self) -> SortedMap<PortTarget, u16> {
+    fn ports(&self) -> BTreeMap<PortTarget, u16> {
         let own =
             self.stores.iter().filter_map(|(image, spec)| Some((PortTarget::Store(*image), spec.port?)));
         own.chain(self.endpoint.port.map(|port| (PortTarget::Shared, port))).collect()
@@ -108,7 +108,7 @@ pub(crate) struct S3Server {
     /// The gateway of each worker.
     pub gateways: Vec<LocalGateway<StoreProtocol>>,
     served: ServedStores,
-    stores: SortedMap<ImageId, ServedStore>,
+    stores: BTreeMap<ImageId, ServedStore>,
     ports: Ports,
     /// The service has lost its lease.
     is_cut_off: Arc<AtomicBool>,
@@ -177,7 +177,7 @@ impl S3Server {
             access_log_thread,
             gateways: Vec::new(),
             served: ServedStores::default(),
-            stores: SortedMap::new(),
+            stores: BTreeMap::new(),
             ports: Ports::new(ip, LISTEN_BACKLOG),
             is_cut_off: Arc::default(),
             table: None,
@@ -360,7 +360,7 @@ impl S3Server {
     }
 
     /// For each store, a bucket whose policy may take a proxy's address for the client's.
-    pub(crate) fn source_ip_buckets(&self) -> SortedMap<ImageId, String> {
+    pub(crate) fn source_ip_buckets(&self) -> BTreeMap<ImageId, String> {
         let stores = self.stores.iter();
         stores
             .filter_map(|(image, store)| Some((*image, store.context.doubtful_policies.source_ip.first()?)))
@@ -368,7 +368,7 @@ impl S3Server {
     }
 
     /// For each store, a bucket whose policy repeats a key.
-    pub(crate) fn repeated_key_buckets(&self) -> SortedMap<ImageId, String> {
+    pub(crate) fn repeated_key_buckets(&self) -> BTreeMap<ImageId, String> {
         let stores = self.stores.iter();
         stores
             .filter_map(|(image, store)| {

@@ -16,7 +16,6 @@ use admin_cluster::cluster::Contact;
 use admin_cluster::context::Context;
 use admin_cluster::files::ReservedPorts;
 use client::{AdminDone, AdminError, AdminTicket};
-use collections::{SortedMap, SortedSet};
 use meta::view::{View, ViewChange};
 use placement::files::{self as records, FsOptions, Kind, Network, S3Service, Service};
 use placement::{Image, ImageState, access, key, layers};
@@ -26,6 +25,7 @@ use serve_election::{
     Activity, Bounds, Election, Formats, FullSlices, Host, RENEW_MS, Record, STEP_MS, ServiceDetails, Ticket,
     Volume, Volumes,
 };
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
@@ -109,14 +109,14 @@ struct Supervisor {
     readings: ClusterReadings,
     full_slices: FullSlices,
     parts: Parts,
-    leaders: SortedMap<ImageId, LeaderThread>,
+    leaders: BTreeMap<ImageId, LeaderThread>,
     rechecks: Rechecks,
     backups: BackupJobs,
     meter: Meter,
     cache_budget_bytes: u64,
     address: ServiceAddress,
     /// The renewals of the lease that are in flight. The client ends each request after a while.
-    renewals: SortedSet<AdminTicket>,
+    renewals: BTreeSet<AdminTicket>,
     refresh_at: Mono,
 }
 
@@ -158,12 +158,12 @@ pub(crate) fn run(
         readings: ClusterReadings::new(),
         full_slices: FullSlices::default(),
         parts,
-        leaders: SortedMap::new(),
+        leaders: BTreeMap::new(),
         rechecks: Rechecks::new(contact),
         backups: BackupJobs::new(contact),
         cache_budget_bytes: memory_bytes / CACHE_DIVISOR,
         address: ServiceAddress::default(),
-        renewals: SortedSet::new(),
+        renewals: BTreeSet::new(),
         refresh_at: Mono(0),
     };
 
@@ -433,7 +433,7 @@ impl Supervisor {
             version: env!("CARGO_PKG_VERSION").into(),
             nfs: nfs.and_then(|server| self.advertised_address(server.address)),
             may_lead: self.keyring.is_some(),
-            failures: SortedMap::new(),
+            failures: BTreeMap::new(),
             address_failure: None,
         };
         let details = ServiceDetails {
@@ -474,8 +474,8 @@ impl Supervisor {
     }
 
     /// The stores in which nothing expires at present, each with the reason.
-    fn clock_waits(&self) -> SortedMap<ImageId, String> {
-        let mut waits = SortedMap::new();
+    fn clock_waits(&self) -> BTreeMap<ImageId, String> {
+        let mut waits = BTreeMap::new();
         for (image, leader) in &self.leaders {
             let shared = locked(&leader.shared);
             let is_store = Kind::of(&leader.admission.image) == Some(Kind::Store);

@@ -5,8 +5,8 @@ pub use crate::directory::Credentials;
 use crate::space::DISK_SIZE_MIN;
 use admin_cluster::units::ByteSize;
 use admin_volumes::{access_keys, buckets};
-use collections::SortedSet;
 use node::Error;
+use std::collections::BTreeSet;
 use std::net::{IpAddr, UdpSocket};
 use std::path::PathBuf;
 
@@ -57,7 +57,7 @@ impl Options {
             return Err(Error::refused(format!("create a disk of {size}"), why));
         }
 
-        let mut seen = SortedSet::new();
+        let mut seen = BTreeSet::new();
         for port in self.ports().into_iter().flatten() {
             if !seen.insert(port) {
                 return Err(Error::refused(format!("use port {port} twice"), "give each service its own"));

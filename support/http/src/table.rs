@@ -4,10 +4,10 @@
 //! connection is accepted, and a full table evicts the one that has been idle longest. Only requests are refused, and early enough
 //! that some of the table always stays idle. So a new client has time to send its request, and to read the refusal.
 
-use collections::SortedMap;
 use futures_util::task::AtomicWaker;
 use reactor::backend::open_files::report_if_exhausted;
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -40,11 +40,11 @@ pub struct ConnectionTable {
 struct Occupancy {
     capacity: usize,
     /// The first has been idle longest.
-    idle: SortedMap<IdleTicket, Arc<Eviction>>,
+    idle: BTreeMap<IdleTicket, Arc<Eviction>>,
     next_ticket: IdleTicket,
     busy: usize,
     /// Its values add up to `busy`, and none is zero.
-    busy_by_group: SortedMap<ConnectionGroup, usize>,
+    busy_by_group: BTreeMap<ConnectionGroup, usize>,
 }
 
 /// A position in the queue of idle connections.
@@ -108,10 +108,10 @@ impl ConnectionTable {
         let capacity = requests_max + requests_max.div_ceil(BUSY_PER_SPARE);
         let occupancy = Occupancy {
             capacity,
-            idle: SortedMap::new(),
+            idle: BTreeMap::new(),
             next_ticket: IdleTicket(0),
             busy: 0,
-            busy_by_group: SortedMap::new(),
+            busy_by_group: BTreeMap::new(),
         };
 
         Self {

@@ -3,8 +3,8 @@
 //! shows no names without that.
 
 use crate::pseudonyms;
-use collections::SortedMap;
 use reactor::{ConnId, Env, IoBuf, Mono};
+use std::collections::BTreeMap;
 use wire::access::Secret;
 use wire::pages::{BearerToken, NEEDS_TOKEN};
 
@@ -58,7 +58,7 @@ struct Session {
 /// All HTTP connections.
 #[derive(Default)]
 pub struct Http {
-    sessions: SortedMap<ConnId, Session>,
+    sessions: BTreeMap<ConnId, Session>,
     accepted: u64,
     token: Option<BearerToken>,
     secret: Option<Secret>,

@@ -1,9 +1,9 @@
 //! The page `/metrics/summed`: what a node counts for each data core, added up. Its size follows the disks, and not the cores.
 
 use crate::family::label;
-use collections::SortedMap;
-use collections::map::Entry;
 use prometheus::proto::{LabelPair, Metric, MetricFamily, MetricType};
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 const CORE: &str = "core";
 const SLICE: &str = "slice";
@@ -24,7 +24,7 @@ pub fn sum_cores(family: &mut MetricFamily) {
         return;
     }
 
-    let mut sums: SortedMap<Vec<String>, Metric> = SortedMap::new();
+    let mut sums: BTreeMap<Vec<String>, Metric> = BTreeMap::new();
     for mut metric in family.take_metric() {
         let labels: Vec<LabelPair> = metric.get_label().iter().map(summed_label).collect();
         let values = labels.iter().map(|pair| pair.value().to_owned()).collect();

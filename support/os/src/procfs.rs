@@ -1,7 +1,7 @@
 //! What the kernel counts about a process: CPU time and memory.
 
 use crate::paths::read_system_text;
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
@@ -129,8 +129,8 @@ impl ThreadUsage {
 }
 
 /// The threads of a process, by their numbers. Those that end meanwhile are left out.
-pub fn thread_usage(pid: u32) -> io::Result<SortedMap<u32, ThreadUsage>> {
-    let mut threads = SortedMap::new();
+pub fn thread_usage(pid: u32) -> io::Result<BTreeMap<u32, ThreadUsage>> {
+    let mut threads = BTreeMap::new();
     for task in std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten() {
         if let Ok(tid) = task.file_name().to_string_lossy().parse()
             && let Some(usage) = read_thread_usage(&task.path())

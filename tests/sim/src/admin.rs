@@ -4,14 +4,13 @@
 use crate::check::registrations::Registrations;
 use crate::keys::Files;
 use client::{AdminDone, AdminTicket, ClientCore};
-use collections::{SortedMap, SortedSet};
 use engine_control::problems::Assessment;
 use engine_control::txn::Keys;
 use engine_control::txn::votes::Roster;
 use placement::{NodeStats, PgRecord, PgStat, PgWord, Pool, ScrubRecord, key};
 use reactor::{Env, Event, Service, Token};
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use wire::control::{Change, KeyValue, MetaReply, MetaRequest};
@@ -21,7 +20,7 @@ use wire::{NodeId, PgId, Revision, SliceId};
 #[derive(Default)]
 pub struct AdminState {
     /// Every key, as the watch told.
-    pub keys: SortedMap<String, KeyValue>,
+    pub keys: BTreeMap<String, KeyValue>,
     /// Up to which revision.
     pub revision: Revision,
     /// The watch has delivered its first snapshot.
@@ -29,7 +28,7 @@ pub struct AdminState {
     /// Requests to make, with the caller's number.
     pub requests: VecDeque<(u64, MetaRequest)>,
     /// Answers, by the caller's number; an error as its text.
-    pub answers: SortedMap<u64, Result<MetaReply, String>>,
+    pub answers: BTreeMap<u64, Result<MetaReply, String>>,
     /// What no correct store would have told.
     pub violations: Vec<String>,
     /// How often the client looks for requests, if not every `LOOK_MS`.
@@ -46,7 +45,7 @@ const LOOK_MS: u64 = 5;
 pub struct Admin {
     core: ClientCore,
     board: Rc<RefCell<AdminState>>,
-    tickets: SortedMap<AdminTicket, u64>,
+    tickets: BTreeMap<AdminTicket, u64>,
 }
 
 impl Admin {
@@ -54,7 +53,7 @@ impl Admin {
     pub(crate) fn new(addrs: Vec<SocketAddr>, board: Rc<RefCell<AdminState>>, files: Rc<Files>) -> Self {
         let mut core = ClientCore::new(addrs, client::Options::default());
         core.set_key(move |_| files.of_root());
-        Self { core, board, tickets: SortedMap::new() }
+        Self { core, board, tickets: BTreeMap::new() }
     }
 
     fn go(&mut self, env: &mut dyn Env) {
@@ -120,7 +119,7 @@ impl AdminState {
         let record: PgRecord = serde_json::from_str(&item.value).ok()?;
         let count = |among: &[SliceId]| {
             let members = record.acting.iter().filter(|slice| among.contains(slice));
-            members.filter_map(|slice| record.positions.get(slice)).collect::<SortedSet<_>>().len()
+            members.filter_map(|slice| record.positions.get(slice)).collect::<BTreeSet<_>>().len()
         };
         let lacks =
             count(&record.in_sync) < needed && record.merging.is_empty() && record.accepted_at.is_none();
@@ -238,7 +237,7 @@ impl AdminState {
     }
 
     /// All PGs that are not, and why.
-    pub fn unclean_pgs(&self) -> SortedMap<PgId, String> {
+    pub fn unclean_pgs(&self) -> BTreeMap<PgId, String> {
         let stats: Vec<(String, NodeStats)> = self.decode(key::STATS);
         let pgs = self.pgs();
         pgs.iter().filter_map(|(pg, record)| Some((*pg, why_unclean(*pg, record, &stats)?))).collect()

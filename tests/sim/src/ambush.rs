@@ -5,9 +5,9 @@
 
 use crate::cluster::{Cluster, NodeState};
 use crate::nemesis::Nemesis;
-use collections::SortedSet;
 use sim_env::clock::{MS, SEC};
 use sim_env::universe::HostId;
+use std::collections::BTreeSet;
 use wire::{FrameKind, Header, ObjectId};
 
 /// The harness's tag for the death itself.
@@ -21,7 +21,7 @@ pub struct Lookout {
     /// Shards that are still let pass; `None`: nothing is awaited.
     skip: Option<u64>,
     /// In a divergence only shards of these objects count: members were asked for their states.
-    disputed: Option<SortedSet<ObjectId>>,
+    disputed: Option<BTreeSet<ObjectId>>,
     /// Who has sent the awaited shard, until it is dead.
     sender: Option<HostId>,
     /// That was in this very step.
@@ -62,7 +62,7 @@ impl Nemesis {
             return;
         }
         lookout.skip = Some(self.rng.below(cluster.options.copies.into()));
-        lookout.disputed = in_divergence.then(SortedSet::new);
+        lookout.disputed = in_divergence.then(BTreeSet::new);
         self.will_give_up(cluster.universe.now + if in_divergence { TIMEOUT_NS.1 } else { TIMEOUT_NS.0 });
     }
 

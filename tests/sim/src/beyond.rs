@@ -10,13 +10,13 @@ use crate::options::Options;
 use crate::workload::{Mode, image_name};
 use crate::world::{Over, SCRUB_LIMIT_NS, World};
 use client::IoError;
-use collections::{SortedMap, SortedSet};
 use engine_control::txn;
 use placement::{ScrubDepth, pg_of};
 use sim_env::clock::{MS, SEC};
 use sim_env::disk::{Contents, Damage, WriteFault};
 use sim_env::rng::Stream;
 use sim_env::universe::DiskId;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use wire::{OBJECT_BLOCKS, ObjectId, PgId, SliceId};
 
@@ -121,7 +121,7 @@ pub struct Beyond {
     rng: Stream,
     /// The nodes that are hit.
     hit: Vec<usize>,
-    copies: SortedMap<DiskId, Contents>,
+    copies: BTreeMap<DiskId, Contents>,
     until_ns: u64,
     /// Blocks hurt.
     pub hurt: u64,
@@ -152,7 +152,7 @@ impl Beyond {
         let mut hit: Vec<usize> = (0..nodes).collect();
         rng.shuffle(&mut hit);
         hit.truncate(plan.nodes);
-        Self { plan, rng, hit, copies: SortedMap::new(), until_ns: 0, hurt: 0 }
+        Self { plan, rng, hit, copies: BTreeMap::new(), until_ns: 0, hurt: 0 }
     }
 
     fn disks(&self, cluster: &Cluster) -> Vec<DiskId> {
@@ -160,7 +160,7 @@ impl Beyond {
     }
 
     /// Slices that have lost something for good.
-    fn lost(&self, cluster: &Cluster) -> SortedSet<SliceId> {
+    fn lost(&self, cluster: &Cluster) -> BTreeSet<SliceId> {
         let disks = self.disks(cluster);
         // An old disk is whole, and refused all the same when the cluster remembers a younger generation of it.
         let lost = cluster.slices().into_iter().filter(|(disk, _)| disks.contains(disk));
@@ -319,7 +319,7 @@ impl World {
     }
 
     /// PGs that are not clean, and why.
-    pub(crate) fn unclean_pgs(&self) -> SortedMap<PgId, String> {
+    pub(crate) fn unclean_pgs(&self) -> BTreeMap<PgId, String> {
         self.cluster.board.borrow().unclean_pgs()
     }
 
@@ -382,13 +382,13 @@ impl World {
         if !self.violations.is_empty() {
             return Err(Over);
         }
-        let pgs: SortedSet<PgId> = unreadable.into_iter().map(|(pg, _)| pg).collect();
+        let pgs: BTreeSet<PgId> = unreadable.into_iter().map(|(pg, _)| pg).collect();
         if pgs.is_empty() { Ok(()) } else { self.judge_losses(&pgs) }
     }
 
     /// Blocks may be lost for good, but not in silence. A primary that has not read them finds them in the next scrub; what
     /// that finds good elsewhere is repaired.
-    fn judge_losses(&mut self, pgs: &SortedSet<PgId>) -> Result<(), Over> {
+    fn judge_losses(&mut self, pgs: &BTreeSet<PgId>) -> Result<(), Over> {
         for pg in pgs {
             self.change("wish for a scrub", |keys| txn::want_scrub(keys, *pg, ScrubDepth::Deep))?;
         }
@@ -409,7 +409,7 @@ impl World {
     fn judge_rest(&mut self, since: u64) {
         let history = self.cluster.desk.history.borrow();
         for (place, ops) in history.blocks() {
-            let mut seen = SortedSet::new();
+            let mut seen = BTreeSet::new();
             for op in ops.iter().filter(|op| op.start > since) {
                 if let BlockAccess::Read(value) = op.did {
                     seen.insert(value);

@@ -4,7 +4,6 @@
 
 use crate::options::Options;
 use crate::world::{Over, POOL, World};
-use collections::SortedMap;
 use engine_control::clock::{CLOCK, ClockReading, ClusterTime, OFF_MAX_MS};
 use engine_control::date::{DAY_S, HOUR_S, later};
 use engine_control::txn::{self, AdminError, Keys, images};
@@ -12,6 +11,7 @@ use placement::layers::{self, ImageOptions, Snapshot};
 use placement::{Image, ImageState, key};
 use sim_env::clock::{MS, Nanos, NodeClock, SEC};
 use sim_env::rng::Stream;
+use std::collections::BTreeMap;
 use wire::control::{MetaReply, MetaRequest};
 use wire::{ImageId, Layer, Revision};
 
@@ -62,10 +62,10 @@ struct Clocks<'a> {
     /// The request in flight, and when it was made.
     asked: Option<(u64, Nanos)>,
     /// What has a higher revision than one of these was written after that time.
-    revisions: SortedMap<Revision, Nanos>,
-    entries: SortedMap<ImageId, Entry>,
+    revisions: BTreeMap<Revision, Nanos>,
+    entries: BTreeMap<ImageId, Entry>,
     /// The snapshots that exist, each with a time before the leader decided to take it.
-    snapshots: SortedMap<Layer, Nanos>,
+    snapshots: BTreeMap<Layer, Nanos>,
     /// The newest one, and a time before it was written.
     newest: Option<(Layer, Nanos)>,
 }
@@ -117,9 +117,9 @@ impl<'a> Clocks<'a> {
             is_caller_wrong,
             off_ms: 0,
             asked: None,
-            revisions: SortedMap::new(),
-            entries: SortedMap::new(),
-            snapshots: SortedMap::new(),
+            revisions: BTreeMap::new(),
+            entries: BTreeMap::new(),
+            snapshots: BTreeMap::new(),
             newest: None,
         })
     }
@@ -305,7 +305,7 @@ impl<'a> Clocks<'a> {
 }
 
 /// Takes out the entries that do not stay.
-fn take_unless<K: Ord, V>(map: &mut SortedMap<K, V>, stays: impl Fn(&K) -> bool) -> SortedMap<K, V> {
+fn take_unless<K: Ord, V>(map: &mut BTreeMap<K, V>, stays: impl Fn(&K) -> bool) -> BTreeMap<K, V> {
     let gone;
     (*map, gone) = std::mem::take(map).into_iter().partition(|(key, _)| stays(key));
     gone

@@ -129,7 +129,7 @@ mod tests {
     fn codes_are_read_as_typed_and_every_seed_has_hosts_for_its_code() {
         assert_eq!("4+2".parse(), Ok(Coded::With(Code::new(4, 2).unwrap())));
         assert!(["4", "4+0", "9+1", ""].iter().all(|text| text.parse::<Coded>().is_err()));
-        let mut codes = collections::SortedSet::new();
+        let mut codes = std::collections::BTreeSet::new();
         for seed in 0..2000 {
             for options in [Options::draw(seed), Options::draw_year(seed), Options::draw_clocks(seed)] {
                 let options = options.with_code(Some(Coded::Any));

@@ -5,9 +5,9 @@ use crate::check::linear::{Linearizability, judge};
 use crate::check::replicas;
 use crate::cluster::{Cluster, NodeState};
 use crate::world::{ENOUGH, META_LIMIT_NS, Over, RANGE_LIMIT, World};
-use collections::{SortedMap, SortedSet};
 use engine_control::sums::{SUMS_POLL_MS, SumsAnswer, SumsReader};
 use placement::PgRecord;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{MetaReply, MetaRequest};
 use wire::{BLOCK_BYTES, PgId, Revision, SliceId};
 
@@ -97,9 +97,9 @@ impl World {
         let pgs: Vec<(PgId, PgRecord)> =
             self.cluster.board.borrow().pgs().into_iter().filter(|(pg, _)| of(*pg)).collect();
         let swept = self.cluster.options.move_every_ns > 0;
-        let members: SortedSet<SliceId> =
+        let members: BTreeSet<SliceId> =
             pgs.iter().flat_map(|(_, record)| record.acting.iter().copied()).collect();
-        let slices: SortedMap<_, _> = self
+        let slices: BTreeMap<_, _> = self
             .cluster
             .slices()
             .into_iter()

@@ -10,13 +10,13 @@ use crate::options::Options;
 use crate::workload::image_name;
 use crate::world::{Over, POOL, World};
 use client::{AdminDone, ClientCore, ImageHandle, Op, OpenMode};
-use collections::SortedMap;
 use engine_control::txn::put;
 use placement::access::{ACCESS, KeyRecord, KeySecret, SECRET_CHANGE, SecretChange, SecretStep, key_of};
 use reactor::{Env, Event, IoBuf, Service, Token};
 use sim_env::clock::{MS, Nanos, NodeClock, SEC};
 use sim_env::rng::Stream;
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::rc::Rc;
 use wire::access::{Clients, Key, NodeSecrets, Policy, Rights, Secret};
@@ -33,7 +33,7 @@ const TRY_MS: u64 = 100;
 #[derive(Default)]
 pub(crate) struct Files {
     /// By the node's index.
-    nodes: RefCell<SortedMap<usize, NodeSecrets>>,
+    nodes: RefCell<BTreeMap<usize, NodeSecrets>>,
     /// The workload's key.
     work: Cell<Option<Key>>,
 }

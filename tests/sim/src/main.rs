@@ -5,7 +5,6 @@
 mod sweep_command;
 
 use clap::Parser;
-use collections::SortedMap;
 use sim::coded::Coded;
 use sim::corners::Focus;
 use sim::options::Flavour;
@@ -13,7 +12,7 @@ use sim::planted::{self, Case, Hunt};
 use sim::run::{How, Job, Outcome, STEPS_MAX, Scenario, catch_panic_places, describe, parse_seeds, run};
 use sim::world::Faults;
 use sim_env::steps::StepCounter;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -268,10 +267,10 @@ impl HangWatch {
 
 /// The seeds that are running.
 #[derive(Default)]
-struct Running(Mutex<SortedMap<u64, (How, HangWatch)>>);
+struct Running(Mutex<BTreeMap<u64, (How, HangWatch)>>);
 
 impl Running {
-    fn seeds(&self) -> MutexGuard<'_, SortedMap<u64, (How, HangWatch)>> {
+    fn seeds(&self) -> MutexGuard<'_, BTreeMap<u64, (How, HangWatch)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

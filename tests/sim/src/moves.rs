@@ -5,13 +5,13 @@
 
 use crate::cluster::{Cluster, NodeState};
 use crate::world::{Over, World};
-use collections::SortedMap;
 use engine_control::txn::Keys;
 use engine_control::txn::change::{PoolChange, change_pool, change_settings};
 use engine_control::txn::nodes::{drain_node, undrain_node};
 use placement::DrainScope;
 use sim_env::clock::{MS, SEC};
 use sim_env::rng::Stream;
+use std::collections::BTreeMap;
 use wire::control::MetaRequest;
 use wire::shard::Position;
 use wire::{NodeId, PgId, SliceId};
@@ -29,7 +29,7 @@ pub struct Moves {
     drained: Option<NodeId>,
     in_flight: Option<u64>,
     /// The position that each slice had last.
-    positions: SortedMap<(PgId, SliceId), Position>,
+    positions: BTreeMap<(PgId, SliceId), Position>,
     /// Requests made.
     pub made: u64,
     /// What is forbidden and allowed follows a stream and a clock of its own.
@@ -48,7 +48,7 @@ impl Moves {
             next_at: 0,
             drained: None,
             in_flight: None,
-            positions: SortedMap::new(),
+            positions: BTreeMap::new(),
             made: 0,
             flags: Stream::new(seed, "flags"),
             next_flag_at: 0,

@@ -2,12 +2,12 @@
 
 use crate::cluster::{Cluster, NodeState};
 use crate::disks::Past;
-use collections::SortedSet;
 use sim_env::clock::{MS, SEC};
 use sim_env::disk::{Damage, WriteFault};
 use sim_env::rng::Stream;
 use sim_env::trace::stamp;
 use sim_env::universe::HostId;
+use std::collections::BTreeSet;
 
 /// Something that was broken and will be repaired.
 #[derive(Clone, Debug)]
@@ -39,14 +39,14 @@ pub struct Nemesis {
     /// Some of it cannot be read at all.
     made_unreadable: bool,
     /// Nodes whose processes may have given a disk up.
-    pub(crate) gave_up: SortedSet<usize>,
+    pub(crate) gave_up: BTreeSet<usize>,
     /// Until when disks that went back may not have been compared with the other copies.
     pub(crate) uncompared_until: u64,
     /// Nodes of which a disk has hung: they take it back by themselves.
-    pub(crate) hung: SortedSet<usize>,
+    pub(crate) hung: BTreeSet<usize>,
     verbose: bool,
     /// Faults so far, by name.
-    pub counts: collections::SortedMap<&'static str, u64>,
+    pub counts: std::collections::BTreeMap<&'static str, u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -96,9 +96,9 @@ impl Nemesis {
             wounds: Vec::new(),
             victim,
             made_unreadable: false,
-            gave_up: SortedSet::new(),
+            gave_up: BTreeSet::new(),
             uncompared_until: 0,
-            hung: SortedSet::new(),
+            hung: BTreeSet::new(),
             verbose,
             counts: Default::default(),
         }

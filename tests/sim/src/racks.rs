@@ -5,7 +5,6 @@
 use crate::cluster::NodeState;
 use crate::options::Options;
 use crate::world::{Over, World};
-use collections::SortedSet;
 use engine_control::txn::change::change_settings;
 use engine_control::txn::{self, PoolSpec};
 use engine_control::view::View;
@@ -13,6 +12,7 @@ use placement::layout::{self, DiskTraits, Level, Location, Spread, Weight};
 use placement::{FailureDomain, Pool};
 use sim_env::clock::{MS, SEC};
 use sim_env::rng::Stream;
+use std::collections::BTreeSet;
 use wire::control::{MetaRequest, Write};
 use wire::{DiskUuid, NodeId};
 
@@ -150,7 +150,7 @@ impl World {
     pub(crate) fn judge_racks(&mut self, racks: Racks) -> Result<(), Over> {
         self.until(LIMIT_NS, "voters in different racks", |cluster| {
             let roster = cluster.board.borrow().roster();
-            let apart: SortedSet<usize> = roster.voters.iter().map(|node| racks.of(*node)).collect();
+            let apart: BTreeSet<usize> = roster.voters.iter().map(|node| racks.of(*node)).collect();
             (roster.is_changing() || apart.len() < 3).then(|| format!("{roster:?}"))
         })?;
         self.until(LIMIT_NS, "placement by the rule", |cluster| {
@@ -194,7 +194,7 @@ fn breach(view: &View, pool: &Pool, racks: Racks) -> Option<String> {
             entry.record.target.iter().filter_map(|s| place(*s)).collect();
         let is = |traits: &DiskTraits, class: &str| traits.class.as_deref() == Some(class);
         let in_rack = |node| places.iter().filter(|(other, _)| racks.of(*other) == racks.of(node)).count();
-        let ssds: SortedSet<_> = places.iter().map(|(_, traits)| traits.behind).collect();
+        let ssds: BTreeSet<_> = places.iter().map(|(_, traits)| traits.behind).collect();
         let what = if ssds.len() < pool.copies.into() {
             "has two members behind one SSD, or one on no disk"
         } else if places.iter().any(|(_, traits)| is(traits, "hdd") || traits.weight == Weight::NONE) {

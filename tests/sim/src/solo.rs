@@ -8,7 +8,6 @@
 use crate::check::history::{BlockAddress, Value, fill, recognise};
 use crate::check::space;
 use crate::world::Faults;
-use collections::SortedMap;
 use engine_store::{
     DiskPlan, ListCursor, ObjectData, Presence, SliceGeometry, SliceReport, SliceStore, StoreError,
     StoreEvent, StoreOptions, StoreStats, TOKENS_MIN, TokenRange,
@@ -19,6 +18,7 @@ use sim_env::disk::DiskProfile;
 use sim_env::rng::Stream;
 use sim_env::universe::{CoreSpec, DiskId, HostId, SchedOptions, StepOutcome, Universe};
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::rc::Rc;
@@ -135,13 +135,13 @@ const ABSENT: State = State { presence: Presence::Absent, mask: 0, values: [0; O
 /// What should be there.
 struct Model {
     /// Per object, the mutation (its number) and the state after it, in order. Never empty once touched.
-    objects: SortedMap<u64, Vec<(u64, State)>>,
+    objects: BTreeMap<u64, Vec<(u64, State)>>,
     /// Number of the last accepted mutation.
     issued: u64,
     /// Highest acknowledged mutation.
     acked: u64,
     in_flight: usize,
-    reads: SortedMap<u64, (u64, u64)>,
+    reads: BTreeMap<u64, (u64, u64)>,
     next_value: Value,
     next_read: u64,
     violations: Vec<String>,
@@ -197,11 +197,11 @@ struct Solo {
 
 /// The comparison after an open: which prefix of the mutations explains all objects.
 struct Audit {
-    waiting: SortedMap<u64, u64>,
+    waiting: BTreeMap<u64, u64>,
     /// Per object, the prefixes after which it is as it was found: from one mutation up to another. An object that was
     /// purged can be in the same state at several times.
     spans: Vec<Vec<(u64, u64)>>,
-    found: SortedMap<u64, State>,
+    found: BTreeMap<u64, State>,
 }
 
 impl Audit {
@@ -278,7 +278,7 @@ impl Solo {
             cursor = store.list(at, 1000, |_| true, &mut listed);
         }
         let mut model = self.model.borrow_mut();
-        let mut audit = Audit { waiting: SortedMap::new(), spans: Vec::new(), found: SortedMap::new() };
+        let mut audit = Audit { waiting: BTreeMap::new(), spans: Vec::new(), found: BTreeMap::new() };
         let mut known: Vec<u64> = model.objects.keys().copied().collect();
         for entry in &listed {
             if !known.contains(&entry.object.index) {
@@ -709,11 +709,11 @@ pub fn run(seed: u64, planted: Option<engine_store::Bug>, trace: Option<(u64, u6
         eager_reuse: options.eager_reuse,
     };
     let model = Rc::new(RefCell::new(Model {
-        objects: SortedMap::new(),
+        objects: BTreeMap::new(),
         issued: 0,
         acked: 0,
         in_flight: 0,
-        reads: SortedMap::new(),
+        reads: BTreeMap::new(),
         next_value: 0,
         next_read: 1,
         violations: Vec::new(),

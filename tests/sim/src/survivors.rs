@@ -7,10 +7,10 @@
 use crate::cluster::{Cluster, NodeState};
 use crate::workload::Mode;
 use crate::world::{Over, World};
-use collections::SortedSet;
 use placement::PgRecord;
 use sim_env::clock::SEC;
 use sim_env::rng::Stream;
+use std::collections::BTreeSet;
 use std::fmt;
 use wire::{PgId, SliceId};
 
@@ -73,7 +73,7 @@ impl World {
     fn serves_without(
         &mut self,
         away: &[usize],
-        gone: &SortedSet<SliceId>,
+        gone: &BTreeSet<SliceId>,
         limit_ns: u64,
     ) -> Result<bool, Over> {
         let Some(why) = self.wait(limit_ns, |cluster| unserved(cluster, gone))? else { return Ok(true) };
@@ -142,13 +142,13 @@ impl World {
     }
 }
 
-fn slices_of(cluster: &Cluster, nodes: &[usize]) -> SortedSet<SliceId> {
+fn slices_of(cluster: &Cluster, nodes: &[usize]) -> BTreeSet<SliceId> {
     let layouts = nodes.iter().filter_map(|at| cluster.nodes.get(*at)).flat_map(|node| &node.layouts);
     layouts.flat_map(|layout| &layout.slices).map(|entry| entry.slice).collect()
 }
 
 /// Who has no answer yet, or has no primary that could give one.
-fn unserved(cluster: &Cluster, gone: &SortedSet<SliceId>) -> Option<String> {
+fn unserved(cluster: &Cluster, gone: &BTreeSet<SliceId>) -> Option<String> {
     let busy: usize = cluster.desk.busy.borrow().iter().sum();
     if busy > 0 {
         return Some(format!("{busy} client operations have no answer"));

@@ -3,10 +3,10 @@
 //! Each scene runs in a worker process, because only a process with one thread can fork safely.
 
 use crate::{Args, in_parallel, workers};
-use collections::{SortedMap, SortedSet};
 use serde::{Deserialize, Serialize};
 use sim::sweep::harness::{SweepCase, SweepScene, Verdict};
 use sim_env::rng::Stream;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, BufReader};
 use std::process::{Command, ExitCode, Stdio};
 use std::str::FromStr;
@@ -59,13 +59,13 @@ impl Report {
 
 #[derive(Default)]
 struct KindCounts {
-    outcomes: SortedMap<String, usize>,
+    outcomes: BTreeMap<String, usize>,
     failed: usize,
 }
 
 #[derive(Default)]
 struct Totals {
-    kinds: SortedMap<String, KindCounts>,
+    kinds: BTreeMap<String, KindCounts>,
     matched: usize,
     cases: usize,
     runs: usize,
@@ -128,7 +128,7 @@ fn matching<C: SweepCase>(args: &Args, mut cases: Vec<C>) -> Vec<C> {
 
 /// Every `stride`-th item of each class, but at least one. Any `stride` consecutive turns take all items.
 fn every_nth<T, C: Ord>(items: Vec<T>, class_of: impl Fn(&T) -> C, stride: usize, turn: usize) -> Vec<T> {
-    let mut classes: SortedMap<C, Vec<T>> = SortedMap::new();
+    let mut classes: BTreeMap<C, Vec<T>> = BTreeMap::new();
     for item in items {
         classes.entry(class_of(&item)).or_default().push(item);
     }
@@ -150,7 +150,7 @@ fn choose<S: SweepScene>(args: &Args, scene: S, mut cases: Vec<S::Case>) -> Vec<
     let mut rng = Stream::new(args.from.unwrap_or(1), &scene.to_string());
     let mut chosen = Vec::new();
     while chosen.len() < count && !cases.is_empty() {
-        let roles = Vec::from_iter(cases.iter().map(|case| case.role()).collect::<SortedSet<_>>());
+        let roles = Vec::from_iter(cases.iter().map(|case| case.role()).collect::<BTreeSet<_>>());
         let role = roles[rng.below(roles.len() as u64) as usize];
         let places: Vec<usize> = (0..cases.len()).filter(|at| cases[*at].role() == role).collect();
         chosen.push(cases.remove(places[rng.below(places.len() as u64) as usize]));

@@ -8,14 +8,13 @@ use crate::options::Options;
 use crate::workload::{WORK, fill_all, image_name, poisoned};
 use crate::world::{Over, World};
 use client::{AdminDone, ClientCore, ImageHandle, Op, OpenMode};
-use collections::{SortedMap, SortedSet};
 use placement::ScrubPlan;
 use reactor::{DiskOp, Env, Event, MeshMsg, Service, Token};
 use sim_env::clock::{MS, Nanos, SEC};
 use sim_env::net::NetOptions;
 use sim_env::universe::{HostId, Observer, SchedOptions};
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::rc::Rc;
 use wire::shard::Shard;
@@ -68,11 +67,11 @@ type Chain = [u32; 3];
 #[derive(Default)]
 struct Chains {
     /// The longest that has reached each host.
-    hosts: SortedMap<HostId, Chain>,
+    hosts: BTreeMap<HostId, Chain>,
     /// By receiver, kind, request and slice.
-    frames: SortedMap<(HostId, u8, u64, u64), Chain>,
-    devices: SortedMap<(HostId, Token), Chain>,
-    versions: SortedSet<Version>,
+    frames: BTreeMap<(HostId, u8, u64, u64), Chain>,
+    devices: BTreeMap<(HostId, Token), Chain>,
+    versions: BTreeSet<Version>,
 }
 
 impl Chains {

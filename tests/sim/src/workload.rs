@@ -6,11 +6,11 @@ use crate::check::waits::Waits;
 use crate::meta;
 use crate::options::Options;
 use client::{ClientCore, ImageHandle, IoDone, IoError, Op, OpenMode};
-use collections::SortedMap;
 use reactor::{Env, Event, IoBuf, Service, Token};
 use sim_env::clock::Nanos;
 use sim_env::rng::Stream;
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use wire::{BLOCK_BYTES, HoldNumber, SECTOR_BYTES};
 
@@ -48,7 +48,7 @@ pub struct WorkloadState {
     /// More is broken than redundancy survives: the two below are kept.
     pub beyond: bool,
     /// Operations in flight, by client number and its own count.
-    pub open_ops: RefCell<SortedMap<(usize, u64), (BlockAddress, u64)>>,
+    pub open_ops: RefCell<BTreeMap<(usize, u64), (BlockAddress, u64)>>,
     /// How long their operations have waited.
     pub waits: RefCell<Waits>,
     /// The second workload's expectations.
@@ -112,7 +112,7 @@ pub struct WorkClient {
     held: HoldNumber,
     /// It has heard that another one has taken it since.
     fenced: bool,
-    in_flight: SortedMap<u64, Pending>,
+    in_flight: BTreeMap<u64, Pending>,
     next_user: u64,
     cursor: u64,
     /// Up to where the image is discarded.
@@ -158,7 +158,7 @@ impl WorkClient {
             process,
             held: HoldNumber(0),
             fenced: false,
-            in_flight: SortedMap::new(),
+            in_flight: BTreeMap::new(),
             next_user: 1,
             cursor: 0,
             room: 0,

@@ -54,7 +54,7 @@ pub(crate) const RANGE_LIMIT: u32 = 10_000;
 pub(crate) const ENOUGH: usize = 3;
 
 /// How often which fault has happened.
-pub type Faults = collections::SortedMap<&'static str, u64>;
+pub type Faults = std::collections::BTreeMap<&'static str, u64>;
 
 /// What a run showed.
 pub struct Seen {

@@ -5,7 +5,6 @@
 use crate::cluster::NodeState;
 use crate::workload::image_name;
 use crate::world::{Over, POOL, World};
-use collections::SortedSet;
 use engine_control::director::fits;
 use engine_control::txn::change::{PoolChange, change_pool, change_settings};
 use engine_control::txn::forecast::NodeReports;
@@ -15,6 +14,7 @@ use engine_control::view::View;
 use placement::{DrainScope, Image, Retired, key};
 use sim_env::clock::{MS, SEC};
 use sim_env::rng::Stream;
+use std::collections::BTreeSet;
 use wire::control::{MetaReply, MetaRequest};
 use wire::{DiskUuid, NodeId, SliceId};
 
@@ -68,7 +68,7 @@ struct Year<'a> {
     /// Hosts installed so far.
     installed: usize,
     /// Drained nodes that were seen to hold nothing.
-    empty: SortedSet<NodeId>,
+    empty: BTreeSet<NodeId>,
 }
 
 impl World {
@@ -79,7 +79,7 @@ impl World {
         let options = self.cluster.options.clone();
         let rng = Stream::new(options.seed, "administrators");
         let mut year =
-            Year { world: self, rng, installed: options.year.unwrap_or(0), empty: SortedSet::new() };
+            Year { world: self, rng, installed: options.year.unwrap_or(0), empty: BTreeSet::new() };
         for _ in 0..FORTNIGHTS {
             year.give_two_commands()?;
             for _ in 0..year.rng.between(1, 8) {
@@ -238,7 +238,7 @@ impl Year<'_> {
             let mut records = view.pgs_of_node(*node).into_iter().map(|pg| &view.pgs()[&pg].record);
             records.all(|record| self.empty.contains(node) && is_complete_without(*node, record))
         };
-        let (empty, holding): (SortedSet<NodeId>, _) = view.emptied().into_iter().partition(is_empty);
+        let (empty, holding): (BTreeSet<NodeId>, _) = view.emptied().into_iter().partition(is_empty);
         if let Some(node) = holding.iter().find(|node| self.empty.contains(node)) {
             return self.fail(format!("drained node {node} held nothing, and has copies again"));
         }

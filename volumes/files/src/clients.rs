@@ -8,9 +8,9 @@
 use crate::inode::InodeRow;
 use crate::silence::Silence;
 use crate::state::{Outcome, STEP_ROWS, State};
-use collections::SortedSet;
 use files_protocol::{Body, ClientId, Credentials, Error, GATEWAY_LABEL, Inode, OWNER_BYTES_MAX};
 use reactor::invariant::OrBug;
+use std::collections::BTreeSet;
 use volume::{Owner, Result, Steps, params, require};
 
 /// The most clients of one file system.
@@ -206,7 +206,7 @@ impl State {
     }
 
     /// A set that has every gateway with such a client, fenced or not.
-    pub(crate) fn gateways_with_clients(&self, counts: impl Fn(&ClientLease) -> bool) -> SortedSet<u64> {
+    pub(crate) fn gateways_with_clients(&self, counts: impl Fn(&ClientLease) -> bool) -> BTreeSet<u64> {
         self.leases
             .values()
             .filter(|lease| counts(lease))

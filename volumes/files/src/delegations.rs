@@ -8,9 +8,9 @@ use crate::clients::NO_CLIENT;
 use crate::inode::InodeRow;
 use crate::leases::{Access, Leases, expiry_of};
 use crate::state::{Outcome, Progress, STEP_ROWS, State};
-use collections::SortedMap;
 use files_protocol::{Body, Call, ClientId, Credentials, Inode, LeaseMode, LockKind, Op, Share, Time};
 use reactor::Mono;
+use std::collections::BTreeMap;
 use volume::{Result, params};
 
 /// What a leader keeps in memory about delegations.
@@ -19,7 +19,7 @@ pub(crate) struct DelegationWaits {
     /// A gateway has subscribed for delegations. Until then changes need not look for marks.
     pub is_in_use: bool,
     /// For each file that a request has lately waited for, when its marks are removed by force.
-    deadlines: SortedMap<Inode, Mono>,
+    deadlines: BTreeMap<Inode, Mono>,
 }
 
 impl DelegationWaits {

@@ -187,8 +187,8 @@ fn unshared_addresses(removed: &Extent, kept: &[Extent]) -> Range {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use collections::{SortedMap, SortedSet};
     use proptest::prelude::*;
+    use std::collections::{BTreeMap, BTreeSet};
 
     /// Offsets are multiples of this, so that a model can have them all.
     const UNIT: u64 = 1024;
@@ -200,8 +200,8 @@ mod tests {
         ) {
             let mut all = Vec::new();
             let mut next = 1 << 20;
-            let mut owned = SortedSet::new();
-            let mut model: SortedMap<u64, u64> = SortedMap::new();
+            let mut owned = BTreeSet::new();
+            let mut model: BTreeMap<u64, u64> = BTreeMap::new();
             for (writes, start, len, more) in steps {
                 let range = start * UNIT..(start + len) * UNIT;
                 if writes {
@@ -230,9 +230,9 @@ mod tests {
                 let units = |&Extent { offset, len, address, .. }: &Extent| {
                     (0..len).step_by(UNIT as usize).map(move |at| (offset + at, address + at))
                 };
-                prop_assert_eq!(&all.iter().flat_map(units).collect::<SortedMap<_, _>>(), &model);
+                prop_assert_eq!(&all.iter().flat_map(units).collect::<BTreeMap<_, _>>(), &model);
                 let touched = all.iter().flat_map(|extent| blocks(extent.address..extent.address + extent.allocated).step_by(BLOCK as usize));
-                prop_assert_eq!(&touched.collect::<SortedSet<_>>(), &owned);
+                prop_assert_eq!(&touched.collect::<BTreeSet<_>>(), &owned);
             }
         }
     }

@@ -10,8 +10,8 @@
 //! - Each lapse has a row in `settings`. It vouches for the rows of its touched files only while those are complete.
 
 use crate::footprint::Footprint;
-use collections::{SortedMap, SortedSet};
 use files_protocol::{ClientId, Inode};
+use std::collections::{BTreeMap, BTreeSet};
 use volume::{Database, Result};
 use wire::HoldNumber;
 
@@ -33,7 +33,7 @@ const LISTED_MAX: usize = 1 << 20;
 /// The files on which a mount may have had leases.
 pub(crate) enum LeasedFiles {
     /// Each comes with whether its lease was exclusive.
-    Known(SortedMap<Inode, bool>),
+    Known(BTreeMap<Inode, bool>),
     /// The leases were those of an earlier leader.
     AllBelow(Inode),
 }
@@ -74,22 +74,22 @@ impl Touched {
 struct Lapse {
     files: LeasedFiles,
     /// Those that may be buffered, and that others have changed. `None` if that may be any.
-    touched: Option<SortedMap<Inode, Touched>>,
+    touched: Option<BTreeMap<Inode, Touched>>,
 }
 
 impl Lapse {
     /// Returns how much was listed.
     fn forget_touched(&mut self) -> usize {
-        self.touched.take().iter().flat_map(SortedMap::values).map(Touched::listed).sum()
+        self.touched.take().iter().flat_map(BTreeMap::values).map(Touched::listed).sum()
     }
 }
 
 #[derive(Default)]
 pub(crate) struct Lapses {
-    by_gateway: SortedMap<u64, Lapse>,
-    uncached: SortedSet<u64>,
+    by_gateway: BTreeMap<u64, Lapse>,
+    uncached: BTreeSet<u64>,
     /// The gateways whose clients have all expired. Their buffers may still land, but nothing waits for them.
-    expired: SortedSet<u64>,
+    expired: BTreeSet<u64>,
     listed: usize,
     /// An upper bound of the rows of touched files.
     stored: usize,
@@ -160,7 +160,7 @@ impl Lapses {
 
         db.set(&setting_of(gateway), voucher(hold))?;
         self.listed += files.listed();
-        self.by_gateway.insert(gateway, Lapse { files, touched: Some(SortedMap::new()) });
+        self.by_gateway.insert(gateway, Lapse { files, touched: Some(BTreeMap::new()) });
         Ok(())
     }
 

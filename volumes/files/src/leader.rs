@@ -33,14 +33,13 @@ use crate::replay::{self, StoredReply};
 use crate::space_grants::Entitlement;
 use crate::state::{FileSystemConfig, NEXT_INODE, Outcome, Progress, State};
 use crate::{Bug, CONTENTS};
-use collections::SortedSet;
 use files_protocol::{
     Answer, Body, Call, Error, Handle, IdempotencyKey, LockKind, MAP_VALID_MS, Op, Reply, SpaceUsage,
 };
 use placement::losses::Ledger;
 use reactor::Mono;
 use reactor::invariant::OrBug;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use volume::{
     Contents, Database, DriverBug, Fault, Io, Limits, Now, OpError, Outbox, Replies, ReplyTo, Result, Steps,
     VolumeIdentity, VolumeKind, claim_volume, require,
@@ -79,7 +78,7 @@ pub struct FileSystemVolume {
     grace: Option<Grace>,
     buffer_recalls: BufferRecalls,
     /// The connections on which a replay without a client has been refused.
-    ended_replays: SortedSet<u64>,
+    ended_replays: BTreeSet<u64>,
     /// The open transaction has changes that have been answered.
     has_volatile_changes: bool,
     /// See [`FileSystemConfig::is_closed`].
@@ -122,7 +121,7 @@ impl VolumeKind for FileSystemVolume {
             delegation_waits: DelegationWaits::default(),
             grace: None,
             buffer_recalls,
-            ended_replays: SortedSet::new(),
+            ended_replays: BTreeSet::new(),
             has_volatile_changes: false,
             is_closed: config.is_closed,
             queue: VecDeque::new(),
@@ -391,7 +390,7 @@ impl FileSystemVolume {
 
     /// The writes of one file finish in the order of their start, so that it never grows past bytes that are still to come.
     fn finish_writes(&mut self, outbox: &mut Outbox<Answer>) -> Result {
-        let mut busy_files = SortedSet::new();
+        let mut busy_files = BTreeSet::new();
         let mut finished_tags = Vec::new();
         for (tag, write) in &self.state.writes {
             if write.pieces_left > 0 {

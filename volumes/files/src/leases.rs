@@ -7,12 +7,12 @@
 //! - No renewal takes a holder further than one term past its oldest open recall. That bounds every wait.
 
 use crate::Bug;
-use collections::SortedMap;
 use files_protocol::{
     Answer, Attr, Body, Error, FLUSH_RECALL, HOLDER_LEASES_MAX, Inode, LEASE_TERM_MS, LeaseMode, Reply,
 };
 use reactor::invariant::OrBug;
 use reactor::{Mono, Planted};
+use std::collections::BTreeMap;
 use volume::{Outbox, ReplyTo};
 
 /// How long a holder outlasts its term. This covers the drift of clocks, and the time until a kernel starts its own timeouts.
@@ -60,9 +60,9 @@ struct Holder {
     /// The start of the current term.
     renewed: Mono,
     /// The leases that are not recalled, the oldest first.
-    granted: SortedMap<u64, Inode>,
+    granted: BTreeMap<u64, Inode>,
     /// The others, each with the time of its recall.
-    recalled: SortedMap<Inode, Mono>,
+    recalled: BTreeMap<Inode, Mono>,
     unsent: Vec<Inode>,
     /// It has not returned the last `FLUSH_RECALL`.
     owes_flush: bool,
@@ -101,10 +101,10 @@ struct Contention {
 
 #[derive(Default)]
 pub(crate) struct Leases {
-    holders: SortedMap<u64, Holder>,
+    holders: BTreeMap<u64, Holder>,
     /// By inode and holder. Each is also in `granted` or `recalled` of that holder.
-    leases: SortedMap<(Inode, u64), Lease>,
-    contended: SortedMap<Inode, Contention>,
+    leases: BTreeMap<(Inode, u64), Lease>,
+    contended: BTreeMap<Inode, Contention>,
     holder_leases_max: usize,
     last_number: u64,
     scan_at: Mono,
@@ -160,8 +160,8 @@ impl Leases {
             mode,
             connection: Some(connection),
             renewed: self.now,
-            granted: SortedMap::new(),
-            recalled: SortedMap::new(),
+            granted: BTreeMap::new(),
+            recalled: BTreeMap::new(),
             unsent: Vec::new(),
             owes_flush: false,
             poll: None,
@@ -254,8 +254,8 @@ impl Leases {
     }
 
     /// All files on which a holder has a lease, each with whether that is exclusive.
-    pub(crate) fn files_of(&self, gateway: u64) -> SortedMap<Inode, bool> {
-        let Some(holder) = self.holders.get(&gateway) else { return SortedMap::new() };
+    pub(crate) fn files_of(&self, gateway: u64) -> BTreeMap<Inode, bool> {
+        let Some(holder) = self.holders.get(&gateway) else { return BTreeMap::new() };
         let inodes = holder.granted.values().chain(holder.recalled.keys());
         inodes.map(|inode| (*inode, self.is_exclusive(gateway, *inode))).collect()
     }

@@ -10,9 +10,9 @@
 
 use crate::Request;
 use crate::state::{Outcome, Progress, State};
-use collections::SortedMap;
 use files_protocol::{Body, Call, ClientId, Error, HeldLock, Inode, Lock, LockKind, Op};
 use reactor::Mono;
+use std::collections::BTreeMap;
 use volume::{Result, require};
 
 /// `Op::AwaitLock` is answered after this time at the latest, so that its owner has to show that it is alive.
@@ -106,11 +106,11 @@ impl FileQueue {
 
 #[derive(Default)]
 pub(crate) struct LockQueue {
-    files: SortedMap<Inode, FileQueue>,
+    files: BTreeMap<Inode, FileQueue>,
     /// The requests that are no longer parked, until the end of the turn.
     woken: Vec<Request>,
     /// The number of parked and woken requests of each gateway that has any.
-    parked_counts: SortedMap<u64, usize>,
+    parked_counts: BTreeMap<u64, usize>,
 }
 
 impl LockQueue {
@@ -199,8 +199,8 @@ impl State {
         inode: Inode,
         waiters: &'a [Waiter],
         intent: Intent,
-    ) -> Result<SortedMap<usize, &'a Waiter>> {
-        let mut next: SortedMap<usize, &Waiter> = SortedMap::new();
+    ) -> Result<BTreeMap<usize, &'a Waiter>> {
+        let mut next: BTreeMap<usize, &Waiter> = BTreeMap::new();
         for (place, waiter) in waiters.iter().enumerate() {
             let is_present = !waiter.has_expired(self.now.mono) && self.lease(Some(waiter.client)).is_ok();
             if is_present

@@ -8,9 +8,9 @@ use crate::data::{InFlightWrite, WriteOrigin};
 use crate::extents::{self, BLOCK, Extent, block_bytes, blocks};
 use crate::inode::{InodeRow, is_root};
 use crate::state::{Outcome, Progress, State};
-use collections::{SortedMap, SortedSet};
 use files_protocol::{Credentials, Error, Inode};
 use placement::losses::Ledger;
+use std::collections::{BTreeMap, BTreeSet};
 use volume::lost::{self, Damaged, Losses, Probe};
 use volume::{Database, Findings, Io, Owner, Range, ReplyTo, Result, Space, require};
 
@@ -126,7 +126,7 @@ pub(crate) fn list_damaged(db: &Database, probe: Probe<'_>, findings: &mut Findi
         return Ok(());
     }
 
-    let mut lost_by_inode: SortedMap<u64, u64> = SortedMap::new();
+    let mut lost_by_inode: BTreeMap<u64, u64> = BTreeMap::new();
     db.for_each_row(written, [], |row| {
         let lost_bytes = losses.bytes_within(&(row.get(0)?..row.get(1)?));
         if lost_bytes > 0 {
@@ -148,7 +148,7 @@ pub(crate) fn list_damaged(db: &Database, probe: Probe<'_>, findings: &mut Findi
 fn path_of(db: &Database, mut dir: u64, name: Vec<u8>) -> String {
     let sql = "SELECT parent, name FROM inodes i JOIN entries e ON (e.dir, e.cookie) = (i.parent, i.cookie) WHERE id = ?";
     let mut names = vec![name];
-    let mut visited = SortedSet::from([Inode::ROOT.0]);
+    let mut visited = BTreeSet::from([Inode::ROOT.0]);
     while visited.insert(dir)
         && let Ok(Some((parent, name))) = db.query_row(sql, [dir], |row| row.try_into())
     {

@@ -1,8 +1,7 @@
 //! `Op::Recall`: finding a change that a client may have sent before, on another connection and so under another key.
 
-use collections::SortedMap;
 use files_protocol::{IdempotencyKey, RETRANSMISSION_S, RecalledChange};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use volume::Replies;
 
 /// The most changes in one answer.
@@ -32,12 +31,12 @@ pub(crate) struct Recalls {
     /// The number of the first reply that was stored within the last `RETRANSMISSION_S`.
     first_recent: u64,
     /// The claims by the prefix of their key.
-    claims: SortedMap<Vec<u8>, Claim>,
+    claims: BTreeMap<Vec<u8>, Claim>,
     /// The claims in the order in which they end.
     expiries: VecDeque<ClaimExpiry>,
     next_claim: u64,
     /// The number of the next claim when a client last mounted through each gateway, for as long as there are older claims.
-    mounts: SortedMap<u64, u64>,
+    mounts: BTreeMap<u64, u64>,
 }
 
 impl Recalls {

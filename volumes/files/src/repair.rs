@@ -15,9 +15,9 @@ use crate::inode::{COLUMNS, InodeRow, NO_TREE, columns};
 use crate::names::{DIRECTORY_BYTES, FIRST_COOKIE};
 use crate::quota::{AccountKey, KIND_TREE, accounts_of};
 use crate::state::{NEXT_INODE, STEP_ROWS};
-use collections::{SortedMap, SortedSet};
 use data::ExtentReader;
 use files_protocol::{FileKind, Inode};
+use std::collections::{BTreeMap, BTreeSet};
 use volume::repair::{Damage, Options, Progress, Rebuild, Report, Rules, Salvaged, Value};
 use volume::{Device, Result, params};
 
@@ -83,11 +83,11 @@ struct Repair<'a> {
     /// The rows of the new table `inodes`, in order.
     nodes: Vec<Node>,
     /// The files that had lost their last name, and only waited to be closed or freed.
-    removed: SortedSet<u64>,
+    removed: BTreeSet<u64>,
     /// The inodes that rows name and `nodes` lacks, each with whether it is known to be a directory.
-    missing: SortedMap<u64, bool>,
+    missing: BTreeMap<u64, bool>,
     /// The inode and the written end of extents that were the last of their file, for files whose size is lost.
-    last_extents: SortedSet<(u64, u64)>,
+    last_extents: BTreeSet<(u64, u64)>,
     /// The number of files that were given an unreadable last byte.
     unknown_ends: u64,
     next_inode: u64,
@@ -99,9 +99,9 @@ fn rebuild(rebuild: &Rebuild<'_>, report: &mut Report) -> Result {
         rebuild,
         report,
         nodes: Vec::new(),
-        removed: SortedSet::new(),
-        missing: SortedMap::new(),
-        last_extents: SortedSet::new(),
+        removed: BTreeSet::new(),
+        missing: BTreeMap::new(),
+        last_extents: BTreeSet::new(),
         unknown_ends: 0,
         next_inode: 0,
         lost_and_found: None,
@@ -316,7 +316,7 @@ impl Repair<'_> {
             }
 
             let owners = |file: &InodeRow| (file.uid, file.gid, file.tree);
-            let mut usage: SortedMap<AccountKey, (u64, u64)> = SortedMap::new();
+            let mut usage: BTreeMap<AccountKey, (u64, u64)> = BTreeMap::new();
             for run in reconciled.chunk_by(|left, right| owners(left) == owners(right)) {
                 let used: u64 = run.iter().map(|file| file.used).sum();
                 for account in accounts_of(&run[0]) {

@@ -11,9 +11,9 @@
 use crate::clients::{ClientLease, NO_CLIENT};
 use crate::lapses::numbered_settings;
 use crate::state::{STEP_ROWS, State};
-use collections::SortedMap;
 use files_protocol::{Call, ClientId, EvictionCause, Inode, LEASE_S, LockKind, Op, Share};
 use reactor::Mono;
+use std::collections::BTreeMap;
 use volume::{Result, Steps};
 use wire::HoldNumber;
 
@@ -94,7 +94,7 @@ fn changes_data(op: &Op) -> bool {
 impl State {
     /// Takes over what the last leader has stored. One of an older release has not kept the rows up to date, so they are void after it.
     pub(crate) fn load_silences(&mut self, last_hold: Option<HoldNumber>) -> Result {
-        let mut rows: SortedMap<u64, u64> = numbered_settings(&self.db, SILENT)?.into_iter().collect();
+        let mut rows: BTreeMap<u64, u64> = numbered_settings(&self.db, SILENT)?.into_iter().collect();
         if rows.is_empty() {
             return Ok(());
         }

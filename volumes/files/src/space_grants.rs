@@ -7,10 +7,10 @@
 
 use crate::inode::InodeRow;
 use crate::quota::{AccountKey, accounts_of};
-use collections::SortedMap;
 use files_protocol::{Inode, SPACE_GRANT_BYTES_MAX, SPACE_GRANT_BYTES_MIN};
 use reactor::invariant::OrBug;
 use std::cell::Cell;
+use std::collections::BTreeMap;
 
 /// One file gets at most the free space divided by this.
 const FREE_SPACE_DIVISOR: u64 = 4;
@@ -35,9 +35,9 @@ struct SpaceGrant {
 
 #[derive(Default)]
 pub(crate) struct SpaceGrants {
-    by_file: SortedMap<Inode, SpaceGrant>,
+    by_file: BTreeMap<Inode, SpaceGrant>,
     /// The sums over `by_file`, unless they are 0.
-    by_account: SortedMap<AccountKey, u64>,
+    by_account: BTreeMap<AccountKey, u64>,
     /// The account in which only grants have stood in the way of the current request.
     pub contended: Cell<Option<AccountKey>>,
     /// What the file system held at the first grant after the pool's free space was last read.

@@ -9,12 +9,12 @@ use crate::lock_queue::LockQueue;
 use crate::opens::DeferredOpens;
 use crate::retention::Retention;
 use crate::space_grants::{Entitlement, SpaceGrants};
-use collections::SortedMap;
 use files_protocol::{ClientId, Error, Handle, IdempotencyKey, Inode, Receipt, Reply, Time};
 use placement::files::KEEP_EXPIRED_S;
 use placement::losses::Ledger;
 use reactor::{Mono, Planted};
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use volume::lost::Losses;
 use volume::{Database, Io, Limits, Now, OpError, Result, Settlement, Space, Steps, UndoMap, VolumeIdentity};
 
@@ -129,7 +129,7 @@ pub(crate) struct State {
     pub deferred_opens: DeferredOpens,
     pub lock_queue: LockQueue,
     /// The writes in flight by their tags, and so in the order of their start.
-    pub writes: SortedMap<u64, InFlightWrite>,
+    pub writes: BTreeMap<u64, InFlightWrite>,
     /// The rows of the table `hot`, each with the time of the file's last write.
     pub hot: UndoMap<Inode, Mono>,
     /// The next leader may take a file for hot that no longer is.
@@ -198,7 +198,7 @@ impl State {
             entitlement: Entitlement::Free,
             deferred_opens: DeferredOpens::default(),
             lock_queue: LockQueue::default(),
-            writes: SortedMap::new(),
+            writes: BTreeMap::new(),
             hot: UndoMap::default(),
             has_uncommitted_unmark: false,
             must_commit: false,

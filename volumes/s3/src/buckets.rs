@@ -3,13 +3,13 @@
 use crate::rows::read_record;
 use crate::state::{Outcome, State};
 use crate::stored::encode;
-use collections::SortedSet;
 use reactor::invariant::{OrBug, holds};
 use s3_protocol::{
     ACL, BUCKETS_MAX, Bucket, BucketId, BucketSetting, DOCUMENT_BYTES_MAX, DOCUMENTS_MAX, ENCRYPTION, Error,
     NAME_BYTES_MAX, PAGE_MAX, POLICY, PUBLIC_ACCESS_BLOCK, Quota, RULES_MAX, Rule, Usage, Versioning,
     is_bucket_name,
 };
+use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::rc::Rc;
 use volume::{Database, Fault, Result, Settlement, UndoMap, params, require};
@@ -24,7 +24,7 @@ pub(crate) const NAME_SETTING_PREFIX: &str = "bucket ";
 pub(crate) struct CachedBucket {
     pub bucket: Bucket,
     rules: Rc<Vec<Rule>>,
-    document_names: Rc<SortedSet<String>>,
+    document_names: Rc<BTreeSet<String>>,
 }
 
 #[derive(Default)]
@@ -32,7 +32,7 @@ pub(crate) struct Buckets {
     by_id: UndoMap<BucketId, CachedBucket>,
     by_name: UndoMap<String, BucketId>,
     /// The buckets whose rows are out of date.
-    dirty: SortedSet<BucketId>,
+    dirty: BTreeSet<BucketId>,
     /// The sum of the usage of all buckets.
     pub total: Usage,
     /// What `total` was before the current step.

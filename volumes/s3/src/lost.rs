@@ -4,8 +4,8 @@ use crate::extents::{DataRef, all_extents, all_piece_lists};
 use crate::rows::read_record;
 use crate::state::State;
 use crate::uploads::{data_of, extents_from};
-use collections::SortedMap;
 use s3_protocol::{Bucket, Details, LockMode, Object, UploadId, VersionId};
+use std::collections::BTreeMap;
 use volume::lost::{Damaged, Losses, Probe};
 use volume::{Database, Findings, Result};
 
@@ -48,7 +48,7 @@ pub(crate) fn list_damaged(db: &Database, probe: Probe<'_>, findings: &mut Findi
     }
 
     let lost_bytes_of = |data: DataRef| losses.bytes_within(&data.stored_range()).min(data.size);
-    let mut lost_by_upload: SortedMap<u64, u64> = SortedMap::new();
+    let mut lost_by_upload: BTreeMap<u64, u64> = BTreeMap::new();
     db.for_each_row("SELECT address, size, upload FROM parts", [], |row| {
         let lost_bytes = lost_bytes_of(DataRef { address: row.get(0)?, size: row.get(1)? });
         if lost_bytes > 0 {
@@ -63,7 +63,7 @@ pub(crate) fn list_damaged(db: &Database, probe: Probe<'_>, findings: &mut Findi
         Ok(())
     })?;
 
-    let mut buckets: SortedMap<u64, String> = SortedMap::new();
+    let mut buckets: BTreeMap<u64, String> = BTreeMap::new();
     db.for_each_row("SELECT id, record FROM buckets", [], |row| {
         buckets.insert(row.get(0)?, read_record::<Bucket>(row, 1)?.name);
         Ok(())

@@ -31,9 +31,9 @@ use crate::state::{NEXT_NUMBER, NUMBERS_PER_MS};
 use crate::stored::{Record, decode};
 use crate::{CONTENTS, THIRD_FORMAT};
 use buckets::RepairedBucket;
-use collections::{SortedMap, SortedSet};
 use parts::MultipartVersion;
 use s3_protocol::DAY_MS;
+use std::collections::{BTreeMap, BTreeSet};
 use volume::repair::{Damage, Options, Progress, Rebuild, Report, Rules, Salvaged, Value};
 use volume::{Device, Now, Result};
 
@@ -78,8 +78,8 @@ struct Repair<'a, 'b> {
     rebuild: &'a Rebuild<'b>,
     report: &'a mut Report,
     now_ms: u64,
-    buckets: SortedMap<u64, RepairedBucket>,
-    removed_buckets: SortedSet<u64>,
+    buckets: BTreeMap<u64, RepairedBucket>,
+    removed_buckets: BTreeSet<u64>,
     multipart_versions: Vec<MultipartVersion>,
     /// A row of `objects` has lost its overflow pages.
     has_incomplete_objects: bool,
@@ -94,8 +94,8 @@ fn rebuild(rebuild: &Rebuild<'_>, report: &mut Report) -> Result {
         rebuild,
         report,
         now_ms,
-        buckets: SortedMap::new(),
-        removed_buckets: SortedSet::new(),
+        buckets: BTreeMap::new(),
+        removed_buckets: BTreeSet::new(),
         multipart_versions: Vec::new(),
         has_incomplete_objects: false,
         has_store_keys: false,

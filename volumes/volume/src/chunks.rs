@@ -3,15 +3,14 @@
 //! The leader waits for each read, and rows that are made together lie together. So the second miss in a chunk fetches all of it.
 //! The first does not: in a database far larger than the cache, most chunks are gone before they are needed again.
 
-use collections::SortedMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use wire::{BLOCK_BYTES, OBJECT_BLOCKS};
 
 pub(crate) const CHUNK_PAGES: u64 = OBJECT_BLOCKS as u64;
 
 pub(crate) struct ChunkCache {
     /// The chunks by their numbers. A chunk that was missed only once has no bytes.
-    chunks: SortedMap<u64, Vec<u8>>,
+    chunks: BTreeMap<u64, Vec<u8>>,
     /// The keys of `chunks`, the oldest first.
     order: VecDeque<u64>,
     capacity: usize,
@@ -19,7 +18,7 @@ pub(crate) struct ChunkCache {
 
 impl ChunkCache {
     pub(crate) fn new() -> Self {
-        Self { chunks: SortedMap::new(), order: VecDeque::new(), capacity: 1 }
+        Self { chunks: BTreeMap::new(), order: VecDeque::new(), capacity: 1 }
     }
 
     pub(crate) fn page(&mut self, page: u64) -> Option<&mut [u8]> {

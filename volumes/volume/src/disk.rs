@@ -21,9 +21,8 @@ pub(crate) use restored::restored;
 use crate::chunks::{CHUNK_PAGES, ChunkCache};
 use crate::page::{FREE_PAGE_COUNT_OFFSET, word_at};
 use crate::{Completion, Device, Fault, Io};
-use collections::SortedMap;
 use reactor::invariant::holds;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
 pub(crate) const LOG_AT: u64 = 1 << 20;
@@ -72,7 +71,7 @@ pub(crate) struct Disk {
     pub database_bytes: u64,
     checkpointed_bytes: u64,
     /// The pages that the next sync writes, by their numbers.
-    dirty_pages: SortedMap<u64, Vec<u8>>,
+    dirty_pages: BTreeMap<u64, Vec<u8>>,
     pub chunks: ChunkCache,
 }
 
@@ -128,7 +127,7 @@ impl Disk {
             log_end: 0,
             database_bytes: 0,
             checkpointed_bytes: 0,
-            dirty_pages: SortedMap::new(),
+            dirty_pages: BTreeMap::new(),
             chunks: ChunkCache::new(),
         }
     }

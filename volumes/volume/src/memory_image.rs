@@ -1,8 +1,8 @@
 //! An image in memory, for the tests of this crate.
 
 use crate::{Completion, Contents, Database, Device, Fault, Io, Result};
-use collections::SortedMap;
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use wire::BLOCK_BYTES;
 
@@ -11,7 +11,7 @@ pub(crate) const CONTENTS: Contents =
 
 #[derive(Default)]
 pub(crate) struct ImageState {
-    pub blocks: SortedMap<u64, Vec<u8>>,
+    pub blocks: BTreeMap<u64, Vec<u8>>,
     completions: Vec<Completion>,
     pub reads: u64,
     pub discards: u64,

@@ -6,8 +6,8 @@
 //! - A reply is in memory only after its row was written, and only as long as it has its slot.
 
 use crate::{Database, Error, Fault, Result, params};
-use collections::SortedMap;
 use reactor::invariant::holds;
+use std::collections::BTreeMap;
 
 /// The number of changes whose replies are kept.
 pub const REPLIES_MAX: u64 = 1 << 16;
@@ -29,8 +29,8 @@ struct StoredReply {
 /// The index in memory of the table `replies`, which is a ring of rows.
 #[derive(Default)]
 pub struct Replies {
-    by_key: SortedMap<IdempotencyKey, StoredReply>,
-    slots: SortedMap<u64, IdempotencyKey>,
+    by_key: BTreeMap<IdempotencyKey, StoredReply>,
+    slots: BTreeMap<u64, IdempotencyKey>,
     next_number: u64,
     /// The table has a lost page, so each slot has to be tried in a step of its own.
     pub(crate) is_damaged: bool,

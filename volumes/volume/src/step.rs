@@ -9,9 +9,9 @@
 //! - No step outlasts a turn or a leader's commit.
 
 use crate::{Database, Error, Fault, Result, Space};
-use collections::SortedMap;
 use reactor::invariant::holds;
 use std::cell::Cell;
+use std::collections::BTreeMap;
 
 /// The steps that a database is in. They may be nested.
 #[derive(Default)]
@@ -147,19 +147,19 @@ fn settle_all(state: &mut impl Steps, settlement: Settlement) {
 
 /// A map whose changes can be undone.
 pub struct UndoMap<K, V> {
-    entries: SortedMap<K, V>,
+    entries: BTreeMap<K, V>,
     /// What each change since the last settlement has replaced, the oldest first.
     undo_log: Vec<(K, Option<V>)>,
 }
 
 impl<K, V> Default for UndoMap<K, V> {
     fn default() -> Self {
-        Self { entries: SortedMap::new(), undo_log: Vec::new() }
+        Self { entries: BTreeMap::new(), undo_log: Vec::new() }
     }
 }
 
 impl<K, V> std::ops::Deref for UndoMap<K, V> {
-    type Target = SortedMap<K, V>;
+    type Target = BTreeMap<K, V>;
 
     fn deref(&self) -> &Self::Target {
         &self.entries
@@ -185,7 +185,7 @@ impl<K: Ord + Clone, V: Clone> UndoMap<K, V> {
     }
 
     /// The entries, for changes that no row reflects, such as the renewal of a lease.
-    pub fn untracked(&mut self) -> &mut SortedMap<K, V> {
+    pub fn untracked(&mut self) -> &mut BTreeMap<K, V> {
         &mut self.entries
     }
 

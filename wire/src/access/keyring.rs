@@ -2,9 +2,9 @@
 
 use super::{Key, KeyRole, Rights, Secret, SecretId, Verifier};
 use crate::{ClusterId, Revision};
-use collections::SortedMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use thiserror::Error;
 
@@ -111,7 +111,7 @@ pub struct Keyring {
     /// What the node itself calls with.
     pub own: Option<Key>,
     /// The accepted secrets by their public names, and who calls with each.
-    pub accepted: SortedMap<SecretId, (Verifier, Caller)>,
+    pub accepted: BTreeMap<SecretId, (Verifier, Caller)>,
     /// What holds for clients.
     pub policy: Policy,
     /// Nodes without any secret are let in.
@@ -124,7 +124,7 @@ impl Default for Keyring {
     fn default() -> Self {
         Self {
             own: None,
-            accepted: SortedMap::new(),
+            accepted: BTreeMap::new(),
             policy: Policy::default(),
             admits_keyless_nodes: true,
             is_complete: true,

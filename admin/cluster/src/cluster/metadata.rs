@@ -3,7 +3,6 @@
 use super::{CATCH_UP_TIMEOUT, Cluster, POLL_INTERVAL};
 use crate::Error;
 use client::{AdminDone, AdminError};
-use collections::{SortedMap, SortedSet};
 use meta::problems::Assessment;
 use meta::selection;
 use meta::sums::{SUMS_POLL_MS, SumsAnswer, SumsReader};
@@ -11,6 +10,7 @@ use meta::txn::{self, Keys};
 use placement::key;
 use reactor::session::{LeaseHolder, Renewal};
 use serde::de::DeserializeOwned;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use support_os::deadline::Deadline;
 use wire::control::{Change, Compare, KeyValue, MetaReply, MetaRequest, VoterInfo, Write};
@@ -334,8 +334,8 @@ impl Cluster {
         &mut self,
         prefix: &str,
         pg_of: fn(&str) -> Option<PgId>,
-    ) -> Result<SortedMap<PgId, T>, Error> {
-        let mut values = SortedMap::new();
+    ) -> Result<BTreeMap<PgId, T>, Error> {
+        let mut values = BTreeMap::new();
         for item in self.range(prefix)? {
             if let Some(pg) = pg_of(&item.key) {
                 values.insert(pg, decode(&item)?);
@@ -347,7 +347,7 @@ impl Cluster {
     /// Reads the keys below these prefixes, in the order given.
     pub fn keys(&mut self, prefixes: &[String]) -> Result<Keys, Error> {
         let mut keys = Keys::default();
-        let mut seen = SortedSet::new();
+        let mut seen = BTreeSet::new();
 
         for prefix in prefixes {
             // A key's revision may guard the keys that are read after it, so it must not be read again later.

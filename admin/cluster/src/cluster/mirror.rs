@@ -5,8 +5,8 @@
 use super::{CATCH_UP_TIMEOUT, Cluster, POLL_INTERVAL};
 use crate::Error;
 use client::{AdminDone, AdminTicket};
-use collections::SortedMap;
 use placement::{USERS, access, key, layers, users_of};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use support_os::deadline::Deadline;
@@ -32,7 +32,7 @@ const LAG_PAUSE: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
 struct MirrorState {
-    items: SortedMap<String, KeyValue>,
+    items: BTreeMap<String, KeyValue>,
     prefixes: Vec<String>,
     events: u64,
     /// The last answer to `Query::ImageChanges`.

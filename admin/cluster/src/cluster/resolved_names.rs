@@ -3,7 +3,7 @@
 
 use super::Cluster;
 use crate::Error;
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use wire::{ImageId, Layer};
 
 /// The entry for a plan's stakes. No image has this name.
@@ -18,7 +18,7 @@ pub(super) enum Resolution {
 
 /// The images and snapshots that were looked up, as they were the first time.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct ResolvedNames(SortedMap<String, Resolution>);
+pub struct ResolvedNames(BTreeMap<String, Resolution>);
 
 impl ResolvedNames {
     /// A fingerprint that differs if any name resolved differently.

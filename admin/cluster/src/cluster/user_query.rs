@@ -4,9 +4,9 @@ use crate::Error;
 use crate::cluster::{Cluster, Contact, decode};
 use crate::error::{NoReplyReason, SilentNode};
 use client::AdminError;
-use collections::{SortedMap, SortedSet};
 use placement::{ImageUser, Node, Program, USERS, key, users_of};
 use reactor::CloseReason;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use support_os::process::parallel_map;
 use wire::{ImageId, NodeId, SessionId};
@@ -21,7 +21,7 @@ const THREADS_MAX: usize = 32;
 /// The users of images, as far as the nodes have named them.
 #[derive(Clone, Debug, Default)]
 pub struct UserReport {
-    pub(crate) by_image: SortedMap<ImageId, SortedMap<SessionId, ImageUser>>,
+    pub(crate) by_image: BTreeMap<ImageId, BTreeMap<SessionId, ImageUser>>,
     /// The nodes that were not asked or did not answer, sorted by ID.
     pub silent: Vec<SilentNode>,
 }
@@ -29,7 +29,7 @@ pub struct UserReport {
 impl UserReport {
     /// The clients that have this image open.
     pub fn of(&self, image: ImageId) -> impl Iterator<Item = &ImageUser> {
-        self.by_image.get(&image).into_iter().flat_map(SortedMap::values)
+        self.by_image.get(&image).into_iter().flat_map(BTreeMap::values)
     }
 
     fn add_users(&mut self, users: Vec<ImageUser>) {
@@ -58,7 +58,7 @@ pub enum QueryScope {
 /// Asks the nodes for the users of one image, or of all.
 pub fn query(cluster: &mut Cluster, image: Option<ImageId>, scope: QueryScope) -> Result<UserReport, Error> {
     let nodes: Vec<Node> = cluster.list(key::NODES)?;
-    let live: SortedSet<NodeId> =
+    let live: BTreeSet<NodeId> =
         cluster.range(key::LIVE)?.iter().filter_map(|item| key::parse_node(&item.key)).collect();
 
     let mut report = UserReport::default();

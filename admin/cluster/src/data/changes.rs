@@ -5,10 +5,10 @@
 use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
 use client::{ImageScan, Question, ScanResult, ScanWindow};
-use collections::SortedMap;
 use placement::Image;
 use placement::layers::Snapshot;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use support_os::Stop;
 use wire::{BLOCK_BYTES, ImageId, Layer, OBJECT_BYTES};
@@ -45,7 +45,7 @@ impl ObjectMasks {
 #[derive(Default)]
 pub struct ChangedBlocks {
     /// The key is the object's index.
-    masks: SortedMap<u64, ObjectMasks>,
+    masks: BTreeMap<u64, ObjectMasks>,
     /// The byte at which the next window begins, if there is one.
     pub next: Option<u64>,
 }

@@ -6,8 +6,8 @@ use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
 use crate::data::changes::{ChangedBlocks, scans_of_ancestors};
 use client::{ImageScan, ScanResult, ScanWindow};
-use collections::SortedMap;
 use placement::Image;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use support_os::Stop;
 use support_os::deadline::Stopwatch;
@@ -18,7 +18,7 @@ use wire::{BLOCK_BYTES, Layer, OBJECT_BYTES};
 const WINDOW_OBJECTS_MAX: usize = 1 << 22;
 
 /// Maps an object's index to the mask of its blocks that hold data. An object stays listed when higher layers hide all its data.
-pub type BlockMasks = SortedMap<u64, u32>;
+pub type BlockMasks = BTreeMap<u64, u32>;
 
 /// The size of the blocks in a mask.
 pub fn bytes_of(mask: u32) -> u64 {

@@ -7,9 +7,9 @@ use crate::context::ProgressEvent;
 use crate::data::footprint::FootprintScan;
 use crate::data::transfer::{self, Pipeline, TransferOptions};
 use client::{IoError, Op, OpenMode};
-use collections::SortedSet;
 use meta::txn::edit::Edit;
 use placement::{Image, PG_STRIPE_OBJECTS, Pool, key, pg_of};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use wire::{ImageId, OBJECT_BYTES, ObjectId};
 
@@ -95,7 +95,7 @@ fn one_in_each_pg(image: &Image, objects: Range<u64>, pg_count: u32) -> impl Ite
     let stripes = (first_stripe..objects.end).step_by(PG_STRIPE_OBJECTS as usize);
     let candidates = stripes.map(move |index| index.max(objects.start));
 
-    let mut seen_pgs = SortedSet::new();
+    let mut seen_pgs = BTreeSet::new();
     let is_in_new_pg = move |index: &u64| {
         let object = ObjectId { pool: image.pool, image: image.id, index: *index };
         seen_pgs.insert(pg_of(object, pg_count))

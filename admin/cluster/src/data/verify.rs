@@ -5,16 +5,16 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::data::transfer::{CHUNK_BYTES, LostRange, OnLost, Pipeline, TransferOptions};
 use client::OpenMode;
-use collections::SortedSet;
 use meta::txn::edit::Edit;
 use placement::Image;
 use placement::layers::Snapshot;
+use std::collections::BTreeSet;
 use wire::{Layer, OBJECT_BYTES};
 
 /// Blocks of a snapshot that are to be read.
 pub enum VerifyScope {
     /// The blocks of the objects with these indexes.
-    Objects(SortedSet<u64>),
+    Objects(BTreeSet<u64>),
     /// The blocks that the snapshot does not share with another one, or all its blocks if none is given.
     Since(Option<Layer>),
 }
@@ -34,7 +34,7 @@ impl VerifyScope {
 }
 
 /// The objects of an image that are known to have lost blocks, or `None` if any object may have.
-pub fn damaged_objects(cluster: &mut Cluster, image: &Image) -> Result<Option<SortedSet<u64>>, Error> {
+pub fn damaged_objects(cluster: &mut Cluster, image: &Image) -> Result<Option<BTreeSet<u64>>, Error> {
     cluster.dry_run(Edit::FindDamage { image: image.id })
 }
 

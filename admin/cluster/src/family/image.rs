@@ -4,7 +4,6 @@ use super::{Progress, ScheduleRule, name_of};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::units::ByteSize;
-use collections::SortedMap;
 use meta::selection::{ImageSet, NUMBERS_MAX, of_numbers};
 use meta::txn::{Keys, clones, images, tenants};
 use placement::files::is_volume;
@@ -13,6 +12,7 @@ use placement::tenants::{SUSPENDED, suspension_of, tenant_in};
 use placement::{Image, ImageState, Pool, key};
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::fmt;
 use wire::{ImageId, Layer};
 
@@ -70,7 +70,7 @@ impl fmt::Display for ParentSnapshot {
 
 /// Many clones share one parent, which is read only once.
 #[derive(Default)]
-struct ParentCache(SortedMap<(ImageId, Layer), ParentSnapshot>);
+struct ParentCache(BTreeMap<(ImageId, Layer), ParentSnapshot>);
 
 impl ParentCache {
     fn parent_of(&mut self, cluster: &mut Cluster, record: &Layers) -> Result<Option<ParentSnapshot>, Error> {
@@ -99,7 +99,7 @@ pub struct ImageDetails {
     /// The image's length as a disk, in bytes.
     disk_bytes: u64,
     /// The image's labels, by key.
-    pub labels: SortedMap<String, String>,
+    pub labels: BTreeMap<String, String>,
     /// The rules by which snapshots are taken. Empty if there is no schedule.
     pub schedule: Vec<ScheduleRule>,
     /// The number of snapshots, including hidden ones.

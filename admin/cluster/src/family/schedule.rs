@@ -1,11 +1,11 @@
 //! The schedule by which snapshots of an image are taken and kept.
 
 use crate::units::{Lifetime, Seconds, TimeOfDay};
-use collections::SortedMap;
 use meta::date::{DAY_S, HOUR_S, MONTH_S, WEEK_S};
 use placement::layers::ImageOptions;
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::collections::BTreeMap;
 
 /// One rule of a snapshot schedule.
 #[derive(Serialize, JsonSchema)]
@@ -36,8 +36,8 @@ impl ScheduleRule {
         standard_counts: [Option<u32>; 4],
         every: Option<Lifetime>,
         keep: Option<u32>,
-    ) -> SortedMap<u64, u32> {
-        let mut retention = SortedMap::new();
+    ) -> BTreeMap<u64, u32> {
+        let mut retention = BTreeMap::new();
         for (period_s, count) in [HOUR_S, DAY_S, WEEK_S, MONTH_S].into_iter().zip(standard_counts) {
             if let Some(count) = count {
                 retention.insert(period_s, count);

@@ -6,7 +6,6 @@ use crate::Error;
 use crate::cluster::Cluster;
 use crate::family::{ImageDetails, ParentSnapshot, ScheduleRule};
 use crate::units::ByteSize;
-use collections::SortedMap;
 use meta::problems::why_leaderless;
 use meta::s3_endpoint::S3_ENDPOINT;
 use meta::selection::ImageSet;
@@ -17,6 +16,7 @@ use placement::tenants::{SUSPENDED, suspension_of, tenant_in};
 use placement::{Image, ImageState, key};
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::fmt;
 use wire::ImageId;
 
@@ -110,7 +110,7 @@ pub struct ImageAttributes {
     /// The time of creation, in milliseconds since 1970.
     pub created_ms: u64,
     /// The labels, by key.
-    pub labels: SortedMap<String, String>,
+    pub labels: BTreeMap<String, String>,
     /// The rules by which snapshots are taken. Empty if there is no schedule.
     pub schedule: Vec<ScheduleRule>,
     /// The number of snapshots, including hidden ones.

@@ -3,10 +3,10 @@
 use super::mounting::NFS_PORT;
 use crate::Error;
 use crate::cluster::{Cluster, DEFAULT_CONTROL_PORT};
-use collections::SortedMap;
 use meta::services::Record;
 use placement::files::SERVICES;
 use placement::{Node, key};
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 /// The default ports for control, data, metrics and the API, which a host that joins later will need.
@@ -14,14 +14,14 @@ const DEFAULT_PORTS: RangeInclusive<u16> = DEFAULT_CONTROL_PORT..=7790;
 const PORTMAPPER_PORT: u16 = 111;
 
 /// The ports that nodes and services use, each with the reason for refusing it to a store.
-pub struct ReservedPorts(SortedMap<u16, &'static str>);
+pub struct ReservedPorts(BTreeMap<u16, &'static str>);
 
 impl ReservedPorts {
     pub fn new<'a>(
         nodes: impl IntoIterator<Item = &'a Node>,
         service_ports: impl IntoIterator<Item = u16>,
     ) -> Self {
-        let mut ports = SortedMap::new();
+        let mut ports = BTreeMap::new();
         for port in service_ports {
             ports.insert(port, "a service needs that port");
         }

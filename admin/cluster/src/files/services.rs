@@ -2,7 +2,6 @@
 
 use crate::Error;
 use crate::cluster::Cluster;
-use collections::SortedMap;
 use meta::s3_endpoint::S3_ENDPOINT;
 use meta::selection::ImageSet;
 use meta::services::Record;
@@ -12,10 +11,11 @@ use placement::files::{ADDRESS, Kind, Network, SERVICES, Service};
 use placement::key;
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 /// The complete records of the services, by session.
-pub(super) type ServiceRecords = SortedMap<String, Record>;
+pub(super) type ServiceRecords = BTreeMap<String, Record>;
 
 /// The prefixes of the keys that say which services run, and what they lead.
 pub(crate) fn reads_serving() -> Vec<String> {

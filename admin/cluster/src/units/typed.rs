@@ -1,11 +1,11 @@
 //! Sizes and times in JSON: a number, or text as people type it. Both go through the parser of the command line.
 
 use super::{Burst, ByteSize, Expiry, Lifetime, Seconds, TimeOfDay, Wait};
-use collections::SortedMap;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer};
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
@@ -134,5 +134,5 @@ pub fn end_of_permission<'de, D: Deserializer<'de>>(deserializer: D) -> Result<O
 
 /// Reads labels from a JSON object, as pairs of name and value.
 pub fn pairs<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<(String, String)>, D::Error> {
-    SortedMap::<String, String>::deserialize(deserializer).map(Vec::from_iter)
+    BTreeMap::<String, String>::deserialize(deserializer).map(Vec::from_iter)
 }

@@ -1,8 +1,8 @@
 //! Finds the keys that can own the same images.
 
-use collections::SortedSet;
 use placement::access::KeyRecord;
 use placement::files::Kind;
+use std::collections::BTreeSet;
 use wire::access::Rights;
 
 /// Whether a key has all names in its pools, as a hypervisor's does.
@@ -21,7 +21,7 @@ fn patterns_overlap(one: &str, other: &str) -> bool {
 
     // Each pair holds a position in either pattern that the same beginning of a name can lead to.
     let mut pending = vec![(0, 0)];
-    let mut seen = SortedSet::new();
+    let mut seen = BTreeSet::new();
     while let Some((left, right)) = pending.pop() {
         if !seen.insert((left, right)) {
             continue;
@@ -112,7 +112,7 @@ mod tests {
         let names = with_volumes(words("ab", 6));
         let keys = Vec::from_iter(with_volumes(words("ab*?", 3)).into_iter().map(|pattern| {
             let rights = Rights { images: vec![pattern], ..Rights::default() };
-            let owned = SortedSet::from_iter(names.iter().filter(|name| owns(&rights, "p", name)));
+            let owned = BTreeSet::from_iter(names.iter().filter(|name| owns(&rights, "p", name)));
             (rights, owned)
         }));
 

@@ -5,7 +5,6 @@ use crate::usage::{self, ImageLifecycle, SpaceUsage};
 use admin_cluster::cluster::Cluster;
 use admin_cluster::state::ClusterState;
 use admin_cluster::units::{ByteSize, Seconds};
-use collections::SortedSet;
 use meta::disk_status::fullness_by_class;
 use meta::problems::ProblemKind;
 use meta::txn::codes::Protection;
@@ -13,6 +12,7 @@ use meta::txn::{counted, last_word};
 use placement::files::is_volume;
 use placement::{Pool, Settings, SliceStat};
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use wire::{PoolId, SliceId};
 
 /// Snapshots, trash or removed parents are reported if they hold more than this share of a pool's data.
@@ -201,7 +201,7 @@ impl Explainer<'_> {
         &mut self,
         cluster: &mut Cluster,
         pool: &Pool,
-        nearfull_pools: &SortedSet<PoolId>,
+        nearfull_pools: &BTreeSet<PoolId>,
         effort: ScanEffort,
     ) {
         let is_nearfull = nearfull_pools.contains(&pool.id);

@@ -4,11 +4,11 @@ use super::Explainer;
 use admin_cluster::Error;
 use admin_cluster::files::{display_name, endpoints, shared_endpoints, start_command, strip_volume_prefix};
 use admin_cluster::units::ByteSize;
-use collections::SortedSet;
 use meta::problems::{ProblemKind, Scope, name_of, why_leaderless};
 use meta::txn::{counted, last_word, pgs_of_image, some_of, with_ancestors};
 use placement::files::{Kind, is_volume};
 use placement::{Image, Pool};
+use std::collections::BTreeSet;
 use wire::PgId;
 
 const PG_CONDITIONS: &[ProblemKind] = &[
@@ -27,7 +27,7 @@ impl Explainer<'_> {
         let not_found = || Error::not_found("image", name);
         let image = state.images.iter().find(|image| image.name == name).ok_or_else(not_found)?;
 
-        let mut pgs = SortedSet::from_iter(pgs_of_image(&state.view, image));
+        let mut pgs = BTreeSet::from_iter(pgs_of_image(&state.view, image));
         for pool in image.pools().iter() {
             let own = pgs.iter().copied().filter(|pg| pg.pool == pool).collect();
             self.report_image_placement(image, state.view.pools().get(&pool).ok_or_else(not_found)?, &own);
@@ -66,7 +66,7 @@ impl Explainer<'_> {
         Ok(())
     }
 
-    fn report_image_placement(&mut self, image: &Image, pool: &Pool, pgs: &SortedSet<PgId>) {
+    fn report_image_placement(&mut self, image: &Image, pool: &Pool, pgs: &BTreeSet<PgId>) {
         let state = self.state;
         let size =
             if is_volume(&image.name) { String::new() } else { format!("{}, ", ByteSize(image.size_bytes)) };

@@ -4,7 +4,6 @@ use super::{DISK_FAULTS, Explainer};
 use admin_cluster::Error;
 use admin_cluster::state::ClusterState;
 use admin_cluster::units::ByteSize;
-use collections::SortedSet;
 use meta::disk_status::DiskStatus;
 use meta::drains::{PgCounts, left_on_node};
 use meta::problems::{ProblemKind, Scope};
@@ -14,6 +13,7 @@ use meta::txn::nodes::pools_that_need;
 use meta::txn::{counted, votes};
 use meta::what_if::{Fate, StopImpact, StopVerdict, fate_without};
 use placement::PgRecord;
+use std::collections::BTreeSet;
 use wire::{NodeId, PgId, SliceId};
 
 impl Explainer<'_> {
@@ -142,7 +142,7 @@ impl Explainer<'_> {
         }
     }
 
-    fn report_loss(&mut self, name: &str, slices: SortedSet<SliceId>) {
+    fn report_loss(&mut self, name: &str, slices: BTreeSet<SliceId>) {
         let ClusterState { view, reports, .. } = self.state;
         let is_lost = |slice| slices.contains(&slice);
         let is_unreadable = |(pg, record): &(PgId, &PgRecord)| {

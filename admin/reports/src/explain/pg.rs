@@ -3,19 +3,19 @@
 use super::Explainer;
 use admin_cluster::Error;
 use admin_cluster::state::ClusterState;
-use collections::{SortedMap, SortedSet};
 use meta::healing::vacancies;
 use meta::placing::fits;
 use meta::problems::{Problem, ProblemKind, Scope, too_few_domains_advice};
 use meta::txn::disks::slices_of;
 use meta::txn::{plural, quoted, some_of};
 use placement::{PgRecord, PgWord, Pool, Topology};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{NodeId, PgId, SliceId};
 
 impl Explainer<'_> {
     pub(super) fn explain_all_pgs(&mut self) {
         let state = self.state;
-        let mut pgs: SortedSet<PgId> = state.expected_pgs().collect();
+        let mut pgs: BTreeSet<PgId> = state.expected_pgs().collect();
         pgs.extend(state.view.pgs().keys());
 
         self.report_pg_health(&pgs);
@@ -47,14 +47,14 @@ impl Explainer<'_> {
     }
 
     /// Reports how many of these placement groups are clean, and groups the others by cause.
-    pub(super) fn report_pg_health(&mut self, pgs: &SortedSet<PgId>) {
+    pub(super) fn report_pg_health(&mut self, pgs: &BTreeSet<PgId>) {
         let state = self.state;
         let view = &state.view;
         let usable = view.room();
 
         let mut clean = 0;
-        let mut pgs_by_cause: SortedMap<String, Vec<PgId>> = SortedMap::new();
-        let mut down_nodes = SortedSet::new();
+        let mut pgs_by_cause: BTreeMap<String, Vec<PgId>> = BTreeMap::new();
+        let mut down_nodes = BTreeSet::new();
         for pg in pgs.iter().filter_map(|id| PgContext::find(state, *id)) {
             if pg.is_healthy() {
                 clean += 1;
@@ -91,7 +91,7 @@ impl Explainer<'_> {
     /// Reports the images that have lost blocks in these placement groups.
     fn report_lost_blocks(&mut self, pgs: impl IntoIterator<Item = PgId>) {
         let losses = pgs.into_iter().filter_map(|pg| self.state.view.troubles().lost(pg));
-        let images: SortedSet<Scope> =
+        let images: BTreeSet<Scope> =
             losses.flat_map(|lost| &lost.objects).map(|object| Scope::Image(object.image)).collect();
 
         self.report_problems(|problem| {
@@ -100,7 +100,7 @@ impl Explainer<'_> {
     }
 
     /// Returns the reasons why a placement group is not clean, and adds the advice for them.
-    fn diagnose_pg(&mut self, pg: &PgContext, usable: &Topology) -> SortedSet<String> {
+    fn diagnose_pg(&mut self, pg: &PgContext, usable: &Topology) -> BTreeSet<String> {
         let view = &self.state.view;
         if pg.is(PgWord::Unfound) && view.troubles().lost(pg.id).is_none_or(|lost| lost.more) {
             self.advise(format!(
@@ -109,7 +109,7 @@ impl Explainer<'_> {
             ));
         }
 
-        let mut causes = SortedSet::new();
+        let mut causes = BTreeSet::new();
         for slice in pg.record.slices() {
             // An excluded node that counts as down may be running, so nobody is told to start or remove it.
             let is_only_cause = |node: &NodeId| view.serves(slice) || !self.state.is_up(*node);

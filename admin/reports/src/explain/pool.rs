@@ -4,7 +4,6 @@ use super::Explainer;
 use crate::layout;
 use admin_cluster::Error;
 use admin_cluster::state::ClusterState;
-use collections::SortedMap;
 use meta::problems::{ProblemKind, Scope};
 use meta::survival::Survival;
 use meta::txn::plural;
@@ -12,6 +11,7 @@ use meta::txn::spread::Domain;
 use placement::layout::Level;
 use placement::{Pool, Topology};
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 impl Explainer<'_> {
     /// Explains the pool with this name, or all pools.
@@ -100,7 +100,7 @@ fn describe_fault_tolerance(
 fn live_voters_per_domain(state: &ClusterState, domain: Domain) -> Vec<usize> {
     let view = &state.view;
 
-    let mut voters_by_label: SortedMap<Option<&String>, usize> = SortedMap::new();
+    let mut voters_by_label: BTreeMap<Option<&String>, usize> = BTreeMap::new();
     for voter in state.roster.voters.iter().filter(|voter| state.is_up(**voter)) {
         let label = match domain {
             Domain::Disk => continue,

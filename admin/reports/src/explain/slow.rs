@@ -6,11 +6,11 @@ use admin_cluster::disk_status::DiskStatus;
 use admin_cluster::quotas::describe_limits;
 use admin_cluster::state::describe_forecast;
 use admin_cluster::units::format_millis;
-use collections::{SortedMap, SortedSet};
 use meta::problems::{Problem, ProblemKind};
 use meta::selection::LIMITED_MAX;
 use meta::txn::counted;
 use placement::PgWord;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{NodeId, PgId};
 
 /// A round trip between two hosts is reported from this time on, which is ten times that of an ordinary network.
@@ -43,7 +43,7 @@ impl Explainer<'_> {
 
     fn report_inactive_pgs(&mut self) {
         let state = self.state;
-        let inactive: SortedSet<PgId> = state
+        let inactive: BTreeSet<PgId> = state
             .pg_records()
             .filter(|(pg, record)| !state.pg_is(*pg, record, PgWord::Active))
             .map(|(pg, _)| pg)
@@ -153,8 +153,8 @@ impl PathQuality {
 }
 
 /// Summarises the connections by pair of nodes. The lower ID of a pair comes first.
-fn paths_between(nodes: &[NodeLinks]) -> SortedMap<(NodeId, NodeId), PathQuality> {
-    let mut paths: SortedMap<_, PathQuality> = SortedMap::new();
+fn paths_between(nodes: &[NodeLinks]) -> BTreeMap<(NodeId, NodeId), PathQuality> {
+    let mut paths: BTreeMap<_, PathQuality> = BTreeMap::new();
     for node in nodes {
         for link in &node.links {
             let Some(peer) = link.peer_node else { continue };

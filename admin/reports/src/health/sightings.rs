@@ -5,8 +5,8 @@ use super::probes::{self, ProbeTarget};
 use admin_cluster::Error;
 use admin_cluster::cluster::{Cluster, Contact};
 use admin_cluster::scrape::PageClient;
-use collections::{SortedMap, SortedSet};
 use placement::{Node, key};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use support_os::deadline::{Deadline, wall_ms};
 use wire::{ClusterId, NodeId};
@@ -19,13 +19,13 @@ pub struct NodeSightings {
     cluster: Option<ClusterId>,
     targets: Vec<ProbeTarget>,
     targets_expiry: Option<Deadline>,
-    live: SortedSet<NodeId>,
-    last_seen_ms: SortedMap<NodeId, u64>,
+    live: BTreeSet<NodeId>,
+    last_seen_ms: BTreeMap<NodeId, u64>,
 }
 
 impl NodeSightings {
     pub(crate) fn update(&mut self, cluster: &mut Cluster) -> Result<(), Error> {
-        let live: SortedSet<NodeId> =
+        let live: BTreeSet<NodeId> =
             cluster.range(key::LIVE)?.iter().filter_map(|item| key::parse_node(&item.key)).collect();
 
         if live != self.live || self.targets_expiry.is_none_or(|expiry| expiry.passed()) {

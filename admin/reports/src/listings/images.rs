@@ -7,7 +7,6 @@ use admin_cluster::family::{CloneDepth, CloneGraph, ImageDetails, SnapshotDetail
 use admin_cluster::units::Seconds;
 use admin_cluster::users::{self, QueryScope, UserReport};
 use admin_cluster::{Error, copies};
-use collections::SortedSet;
 use meta::image_order::{FoundImages, ImageSearch, has_label};
 use meta::selection::ImageSet;
 use meta::txn::last_word;
@@ -16,6 +15,7 @@ use placement::layers::{self, ImageOptions, Snapshot};
 use placement::{Image, ImageState, ImageUser, key};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::slice;
 use wire::{ImageId, PoolId};
 
@@ -388,7 +388,7 @@ pub fn clones(cluster: &mut Cluster, spec: &str, depth: CloneDepth) -> Result<Ve
     let (image, snapshot) = cluster.resolve(spec)?;
     let layer = snapshot.map(|snapshot| snapshot.lineage.layer);
     let graph = CloneGraph::read_family(cluster, image.id)?;
-    let clone_ids = SortedSet::from_iter(graph.find_clones(image.id, layer, depth));
+    let clone_ids = BTreeSet::from_iter(graph.find_clones(image.id, layer, depth));
 
     ImageDetails::read_matching(cluster, Some(ImageSet::Family(image.id)), |found| {
         clone_ids.contains(&found.id)

@@ -5,8 +5,8 @@ use super::{
     sort_busiest_first,
 };
 use client::Work;
-use collections::SortedMap;
 use meta::rates::{Counts, LoadReport};
+use std::collections::BTreeMap;
 use wire::{ImageId, NodeId};
 
 const NS_PER_MS: f64 = 1e6;
@@ -103,7 +103,7 @@ struct ImageLoad {
 pub(super) fn aggregate(replies: impl IntoIterator<Item = NodeReply>) -> RateSample {
     let mut sample = RateSample::default();
     let mut cluster_load = LoadSum::default();
-    let mut images: SortedMap<ImageId, ImageLoad> = SortedMap::new();
+    let mut images: BTreeMap<ImageId, ImageLoad> = BTreeMap::new();
 
     for NodeReply { node, host, report } in replies {
         let report = match report {
@@ -139,7 +139,7 @@ pub(super) fn aggregate(replies: impl IntoIterator<Item = NodeReply>) -> RateSam
 }
 
 /// Keeps the busiest images by either metric, so that a caller can sort by both.
-fn busiest_images(loads: SortedMap<ImageId, ImageLoad>) -> Vec<ImageRates> {
+fn busiest_images(loads: BTreeMap<ImageId, ImageLoad>) -> Vec<ImageRates> {
     let mut images = Vec::new();
     for (id, ImageLoad { name, pool, load }) in loads {
         images.push(ImageRates { image: name, id, pool, rates: load.rates() });

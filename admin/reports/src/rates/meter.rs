@@ -5,10 +5,10 @@ use super::{MissingReason, RateSample};
 use admin_cluster::Error;
 use admin_cluster::cluster::{Cluster, Contact, decode};
 use client::{AdminDone, AdminTicket, Options};
-use collections::SortedMap;
 use drystone::{Client, Hosting, TransportChoice};
 use meta::rates::LoadReport;
 use placement::{Node, key};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 use support_os::deadline::Deadline;
@@ -30,8 +30,8 @@ pub struct RateMeter {
     nodes: Vec<Node>,
     nodes_expiry: Deadline,
     /// The lease of each node that is up.
-    leases: SortedMap<NodeId, Option<u64>>,
-    clients: SortedMap<NodeEndpoint, Client>,
+    leases: BTreeMap<NodeId, Option<u64>>,
+    clients: BTreeMap<NodeEndpoint, Client>,
 }
 
 /// The key of a connection. It includes the address, so that a node which has moved gets a new one.
@@ -51,8 +51,8 @@ impl Default for RateMeter {
         Self {
             nodes: Vec::new(),
             nodes_expiry: Deadline::after(Duration::ZERO),
-            leases: SortedMap::new(),
-            clients: SortedMap::new(),
+            leases: BTreeMap::new(),
+            clients: BTreeMap::new(),
         }
     }
 }
@@ -98,7 +98,7 @@ impl RateMeter {
     fn send_requests(
         &mut self,
         contact: &Contact,
-        old_clients: &mut SortedMap<NodeEndpoint, Client>,
+        old_clients: &mut BTreeMap<NodeEndpoint, Client>,
     ) -> Vec<PendingRequest> {
         let mut pending = Vec::new();
         for node in &self.nodes {
@@ -122,9 +122,9 @@ impl RateMeter {
     fn receive_reports(
         &mut self,
         mut pending: Vec<PendingRequest>,
-    ) -> SortedMap<NodeId, Result<LoadReport, MissingReason>> {
+    ) -> BTreeMap<NodeId, Result<LoadReport, MissingReason>> {
         let deadline = Deadline::after(REPLY_TIMEOUT);
-        let mut reports = SortedMap::new();
+        let mut reports = BTreeMap::new();
 
         // The first round does not block, so that all requests go out. Each later round blocks only on its first client.
         let mut wait = None;

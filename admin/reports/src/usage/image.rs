@@ -6,11 +6,11 @@ use admin_cluster::Error;
 use admin_cluster::cluster::Cluster;
 use admin_cluster::data::footprint::{BlockMasks, overlay};
 use admin_cluster::units::{ByteSize, Seconds};
-use collections::SortedMap;
 use placement::Image;
 use placement::layers::{self, ImageOptions, Parent, Snapshot};
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use wire::layers::{Question, blocks};
 use wire::{BLOCK_BYTES, Layer, OBJECT_BYTES};
 
@@ -34,7 +34,7 @@ pub struct ImageSpace {
     inherited_bytes: u64,
     /// Each snapshot's part of `snapshot_bytes`.
     #[serde(skip)]
-    pub by_snapshot: SortedMap<Layer, u64>,
+    pub by_snapshot: BTreeMap<Layer, u64>,
 }
 
 impl ImageSpace {

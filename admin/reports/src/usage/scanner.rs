@@ -4,8 +4,8 @@ use admin_cluster::Error;
 use admin_cluster::cluster::{Cluster, OpenImage};
 use admin_cluster::units::Seconds;
 use client::{ImageScan, IoError, OpenMode, ScanResult};
-use collections::SortedSet;
 use placement::{Image, PgRecord, key};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use support_os::deadline::Deadline;
 use wire::layers::Question;
@@ -23,7 +23,7 @@ impl SpaceScanner {
     pub(super) fn start(
         cluster: &mut Cluster,
         via: &Image,
-        pools: &SortedSet<PoolId>,
+        pools: &BTreeSet<PoolId>,
         timeout: Seconds,
     ) -> Result<Self, Error> {
         for pool in pools {

@@ -5,10 +5,10 @@ use super::site::Entry;
 use super::source::JobSource;
 use admin_cluster::Error;
 use admin_cluster::cluster::Cluster;
-use collections::SortedMap;
 use meta::backup::txn::accounts::{self, AccountState, Activation, DormantAccount};
 use meta::txn::{AdminError, Keys, some_of};
 use placement::tenants::tenant_in;
+use std::collections::BTreeMap;
 use wire::access::Right;
 use wire::control::MetaRequest;
 
@@ -46,7 +46,7 @@ fn has_writes(request: &MetaRequest) -> bool {
 }
 
 /// A job's dormant accounts, by name.
-pub(crate) fn dormant(keys: &Keys, job: &str) -> SortedMap<String, DormantAccount> {
+pub(crate) fn dormant(keys: &Keys, job: &str) -> BTreeMap<String, DormantAccount> {
     let names = accounts::dormant_names(keys, job).into_iter();
     names.filter_map(|name| accounts::dormant(keys, job, &name).map(|account| (name, account))).collect()
 }

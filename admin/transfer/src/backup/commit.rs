@@ -3,13 +3,13 @@
 use super::site::Entry;
 use admin_cluster::Error;
 use admin_cluster::cluster::Cluster;
-use collections::SortedSet;
 use meta::backup::txn::{BackupRefusal, Batch, standby, user_snapshots};
 use meta::txn::snapshots::GROUP_MAX;
 use meta::txn::{AdminError, Keys, store_addresses};
 use placement::files::Kind;
 use placement::key;
 use placement::layers::UserSnapshot;
+use std::collections::BTreeSet;
 use wire::control::MetaRequest;
 use wire::{ImageId, Layer};
 
@@ -87,7 +87,7 @@ pub(crate) struct HandOver {
 /// Makes copies their users' own snapshots again. Returns a warning for each that does not get its name or its protection.
 pub(crate) fn hand_over_snapshots(cluster: &mut Cluster, steps: &[HandOver]) -> Result<Vec<String>, Error> {
     // Two snapshots may have had one name at different times. The steps of one transaction would both take it.
-    let mut names = SortedSet::new();
+    let mut names = BTreeSet::new();
     let (first, rivals): (Vec<&HandOver>, Vec<&HandOver>) =
         steps.iter().partition(|step| names.insert((step.image, &step.record.name)));
     let reads = |some: &[&HandOver]| {

@@ -4,12 +4,12 @@ use super::site::{Entry, Snapshots, grouped};
 use admin_cluster::Error;
 use admin_cluster::cluster::Cluster;
 use admin_operations::present_access;
-use collections::SortedSet;
 use meta::date::date;
 use meta::txn::snapshots::GROUP_MAX;
 use meta::txn::{counted, format_seconds, some_of};
 use placement::files::Kind;
 use placement::layers::Snapshot;
+use std::collections::BTreeSet;
 
 /// Times are shown and typed in whole seconds.
 pub(crate) fn is_at_or_before(event_ms: u64, at_ms: u64) -> bool {
@@ -101,7 +101,7 @@ impl<'a> Choice<'a> {
             }
         }
 
-        let times = SortedSet::from_iter(chosen.iter().map(|member| member.point.created_ms));
+        let times = BTreeSet::from_iter(chosen.iter().map(|member| member.point.created_ms));
         if may_be_mixed && times.len() > 1 {
             self.mixed.extend(chosen.iter().map(|member| member.entry.name().to_owned()));
         }

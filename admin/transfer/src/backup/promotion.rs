@@ -10,7 +10,6 @@ use super::takeover;
 use admin_cluster::Error;
 use admin_cluster::cluster::Cluster;
 use admin_operations::present_access::{self, PlannedAccess};
-use collections::SortedSet;
 use meta::backup::txn::accounts::{self as rules, AccountState};
 use meta::backup::txn::{jobs, roles, standby, user_snapshots};
 use meta::backup::{JOBS, PROMOTION, Promotion};
@@ -19,6 +18,7 @@ use meta::txn::snapshots::GROUP_MAX;
 use meta::txn::{AdminError, Keys, store_addresses};
 use placement::files::Kind;
 use placement::{Image, key};
+use std::collections::BTreeSet;
 
 /// What has to be said of a finished promotion.
 #[derive(Default)]
@@ -29,7 +29,7 @@ pub struct PromotionReport {
 }
 
 /// The names of this cluster's jobs.
-pub(crate) fn job_names(cluster: &mut Cluster) -> Result<SortedSet<String>, Error> {
+pub(crate) fn job_names(cluster: &mut Cluster) -> Result<BTreeSet<String>, Error> {
     Ok(cluster
         .range(JOBS)?
         .iter()
@@ -39,7 +39,7 @@ pub(crate) fn job_names(cluster: &mut Cluster) -> Result<SortedSet<String>, Erro
 }
 
 /// Whether no job that exists has pulled a standby.
-pub(crate) fn is_unowned(entry: &Entry, jobs: &SortedSet<String>) -> bool {
+pub(crate) fn is_unowned(entry: &Entry, jobs: &BTreeSet<String>) -> bool {
     entry.replica.job.as_ref().is_none_or(|job| !jobs.contains(job))
 }
 
@@ -53,7 +53,7 @@ pub(crate) fn retired_since<'a>(site: &'a Site, promotion: &Promotion) -> (Vec<&
         site.images.values().filter(|entry| entry.belongs_to(job) && entry.was_retired_after(at_ms));
 
     // Of several with one name, the oldest has had it then.
-    let mut names = SortedSet::from_iter(site.live().map(Entry::name));
+    let mut names = BTreeSet::from_iter(site.live().map(Entry::name));
     retired.partition(|entry| site.find_live(entry.identity()).is_none() && names.insert(entry.name()))
 }
 
@@ -61,7 +61,7 @@ pub(crate) fn retired_since<'a>(site: &'a Site, promotion: &Promotion) -> (Vec<&
 pub(crate) fn candidates<'a>(
     site: &'a Site,
     promotion: &Promotion,
-    jobs: &SortedSet<String>,
+    jobs: &BTreeSet<String>,
 ) -> Vec<&'a Entry> {
     let is_candidate = |entry: &&Entry| {
         promotion.job.as_ref().is_some_and(|job| entry.belongs_to(job))

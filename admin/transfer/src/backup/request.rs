@@ -7,11 +7,11 @@ use super::points::{Choice, is_at_or_before};
 use super::site::{Entry, Site, Snapshots};
 use admin_cluster::Error;
 use admin_cluster::cluster::Cluster;
-use collections::{SortedMap, SortedSet};
 use meta::backup::fits;
 use meta::backup::txn::jobs;
 use meta::txn::{AdminError, last_word, some_of};
 use placement::layers::{Snapshot, TRASH};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::ImageId;
 
 /// What a person asks for. Without images and groups, that is all that existed at the time.
@@ -31,7 +31,7 @@ pub(crate) struct CopyRequest<'r> {
 /// The copies that were found, and their points.
 pub(crate) struct FoundCopies<'a> {
     pub choice: Choice<'a>,
-    names: SortedMap<ImageId, String>,
+    names: BTreeMap<ImageId, String>,
     /// What is left out, a sentence for each reason.
     pub warnings: Vec<String>,
 }
@@ -193,11 +193,11 @@ impl CopyRequest<'_> {
         &self,
         cluster: &mut Cluster,
         copies: &[&Entry],
-    ) -> Result<SortedMap<ImageId, u64>, Error> {
+    ) -> Result<BTreeMap<ImageId, u64>, Error> {
         let images = Vec::from_iter(copies.iter().map(|entry| entry.id()));
         let snapshots = Snapshots::read(cluster, &images)?;
 
-        let mut times = SortedMap::new();
+        let mut times = BTreeMap::new();
         for image in images {
             let mut points = snapshots.of(image).iter().filter(|snapshot| snapshot.is_point());
             let is_early =
@@ -216,9 +216,9 @@ impl CopyRequest<'_> {
         &self,
         cluster: &mut Cluster,
         matches: Vec<Match<'_>>,
-    ) -> Result<(SortedMap<ImageId, String>, SortedSet<ImageId>), Error> {
-        let mut seen = SortedSet::new();
-        let mut by_name: SortedMap<String, Vec<&Entry>> = SortedMap::new();
+    ) -> Result<(BTreeMap<ImageId, String>, BTreeSet<ImageId>), Error> {
+        let mut seen = BTreeSet::new();
+        let mut by_name: BTreeMap<String, Vec<&Entry>> = BTreeMap::new();
         for Match { entry, name } in matches {
             if seen.insert(entry.id()) {
                 by_name.entry(name).or_default().push(entry);
@@ -234,7 +234,7 @@ impl CopyRequest<'_> {
             (times.contains_key(&entry.id()), !entry.is_retired(), self.existed(entry), closeness)
         };
 
-        let mut names = SortedMap::new();
+        let mut names = BTreeMap::new();
         for (name, all) in by_name {
             if let Some(entry) = all.into_iter().max_by_key(rank) {
                 seen.remove(&entry.id());
@@ -249,9 +249,9 @@ impl CopyRequest<'_> {
         &self,
         passed_over: impl Iterator<Item = &'a Entry>,
         chosen: &[&Entry],
-        namesakes: &SortedSet<ImageId>,
+        namesakes: &BTreeSet<ImageId>,
     ) -> Vec<String> {
-        let groups = SortedSet::from_iter(chosen.iter().filter_map(|entry| entry.replica.group.as_ref()));
+        let groups = BTreeSet::from_iter(chosen.iter().filter_map(|entry| entry.replica.group.as_ref()));
 
         let mut same_name = Vec::new();
         let mut removed = Vec::new();

@@ -2,10 +2,10 @@
 
 use super::site::Entry;
 use crate::stream::retention::RetentionPolicy;
-use collections::SortedSet;
 use meta::backup::{Job, Schedule, fits};
 use meta::date::WEEK_S;
 use placement::layers::Snapshot;
+use std::collections::BTreeSet;
 
 /// The copy of a removed image stays in the trash at least this long, however little the job keeps.
 const RETIRED_MIN_S: u64 = WEEK_S;
@@ -53,10 +53,10 @@ pub(crate) fn policy_of<'a>(job: &Job, standbys: impl IntoIterator<Item = &'a En
 
 /// The points of each member of a group that no rule keeps. What one member keeps, all do.
 pub(crate) fn expired<'a>(policy: &RetentionPolicy, members: &[Vec<&'a Snapshot>]) -> Vec<Vec<&'a Snapshot>> {
-    let mut kept_ms = SortedSet::new();
+    let mut kept_ms = BTreeSet::new();
     for points in members {
         let times = Vec::from_iter(points.iter().map(|point| Some(point.created_ms)));
-        let surplus = SortedSet::from_iter(policy.surplus(&times));
+        let surplus = BTreeSet::from_iter(policy.surplus(&times));
         let kept = points.iter().enumerate().filter(|(index, _)| !surplus.contains(index));
         kept_ms.extend(kept.map(|(_, point)| point.created_ms));
     }

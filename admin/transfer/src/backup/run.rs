@@ -21,7 +21,6 @@ use crate::stream::bandwidth::Bandwidth;
 use admin_cluster::cluster::{Cluster, Contact};
 use admin_cluster::cluster_lock::ClusterLock;
 use admin_cluster::{Error, Failure as _, Kind};
-use collections::SortedSet;
 use meta::backup::Timetable;
 use meta::backup::txn::send_history::printable;
 use meta::txn::snapshots::GROUP_MAX;
@@ -31,6 +30,7 @@ use room::Reservations;
 use schemars::JsonSchema;
 use selection::{Selection, Unit};
 use serde::Serialize;
+use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use support_os::Stop;
 use support_os::deadline::Stopwatch;
@@ -225,7 +225,7 @@ struct Tally {
     /// The first error that no other image would be spared.
     fatal: Option<Error>,
     /// The source's pools in which a request has timed out. Their other images fail at once.
-    silent_pools: SortedSet<PoolId>,
+    silent_pools: BTreeSet<PoolId>,
 }
 
 /// All that the workers of a run share.
@@ -235,7 +235,7 @@ struct Run<'a> {
     timetable: Timetable,
     remote: &'a Site,
     /// The names of this cluster's jobs.
-    jobs: SortedSet<String>,
+    jobs: BTreeSet<String>,
     /// How this cluster is reached.
     contact: Contact,
     lock: &'a ClusterLock,

@@ -4,9 +4,9 @@ use admin_cluster::Error;
 use admin_cluster::cluster::{Cluster, OpenImage};
 use admin_volumes::comparison::has_same_contents;
 use client::{ImageScan, OpenMode, Question, ScanWindow};
-use collections::SortedMap;
 use placement::Image;
 use placement::layers::Snapshot;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use support_os::Stop;
 use support_os::deadline::Deadline;
@@ -20,13 +20,13 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(3600);
 /// It must be used with one connection only, and be ended with `close`.
 pub(crate) struct Scanner<'a> {
     /// The image through which each pool is asked.
-    open: SortedMap<PoolId, OpenImage>,
+    open: BTreeMap<PoolId, OpenImage>,
     should_stop: &'a dyn Fn() -> bool,
 }
 
 impl<'a> Scanner<'a> {
     pub fn new(should_stop: &'a dyn Fn() -> bool) -> Self {
-        Self { open: SortedMap::new(), should_stop }
+        Self { open: BTreeMap::new(), should_stop }
     }
 
     /// Whether a snapshot, or with `None` the head, has the size and the blocks of `base`. The answer counts only if both still

@@ -4,7 +4,6 @@ use super::points::is_at_or_before;
 use crate::stream::replicate::source_identity;
 use admin_cluster::Error;
 use admin_cluster::cluster::Cluster;
-use collections::{SortedMap, SortedSet};
 use meta::backup::txn::standby::{self, Original};
 use meta::backup::{GROUP_LABEL, Job, REPLICAS, ROLE_CHANGES, Replica, fits, is_drill, is_excluded};
 use meta::selection::{NUMBERS_MAX, of_numbers};
@@ -16,6 +15,7 @@ use placement::layers::{self, ImageOptions, Snapshot};
 use placement::restored::RESTORED;
 use placement::tenants::{TENANTS, tenant_in};
 use placement::{Image, ImageState};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{ClusterId, ImageId, PoolId};
 
 /// An image with its records.
@@ -90,16 +90,16 @@ impl Entry {
 /// A cluster's images.
 pub(crate) struct Site {
     pub cluster: ClusterId,
-    pub images: SortedMap<ImageId, Entry>,
-    pub pools: SortedMap<PoolId, String>,
+    pub images: BTreeMap<ImageId, Entry>,
+    pub pools: BTreeMap<PoolId, String>,
     /// How often the cluster has given data up.
     pub losses: u64,
     pub role_changes: u64,
-    pub tenants: SortedSet<String>,
+    pub tenants: BTreeSet<String>,
     /// Each identity's image: the live one, or else the newest in the trash.
-    by_identity: SortedMap<String, ImageId>,
+    by_identity: BTreeMap<String, ImageId>,
     /// The records of promoted images that were removed or are in the trash, by identity. See `Replica::is_of_promotion`.
-    pub tombstones: SortedMap<String, Replica>,
+    pub tombstones: BTreeMap<String, Replica>,
     is_restored: bool,
 }
 
@@ -112,13 +112,13 @@ impl Site {
 
         let records = cluster.images()?;
         let options = cluster.list::<ImageOptions>(layers::OPTIONS)?;
-        let mut options = SortedMap::from_iter(options.into_iter().map(|options| (options.image, options)));
+        let mut options = BTreeMap::from_iter(options.into_iter().map(|options| (options.image, options)));
         let replicas = cluster.list::<Replica>(REPLICAS)?;
-        let mut replicas = SortedMap::from_iter(replicas.into_iter().map(|replica| (replica.image, replica)));
+        let mut replicas = BTreeMap::from_iter(replicas.into_iter().map(|replica| (replica.image, replica)));
 
         let mut site = Self {
             cluster: id,
-            images: SortedMap::new(),
+            images: BTreeMap::new(),
             pools: cluster
                 .pools()?
                 .into_iter()
@@ -133,8 +133,8 @@ impl Site {
                 .filter_map(|item| item.key.strip_prefix(TENANTS))
                 .map(str::to_owned)
                 .collect(),
-            by_identity: SortedMap::new(),
-            tombstones: SortedMap::new(),
+            by_identity: BTreeMap::new(),
+            tombstones: BTreeMap::new(),
             is_restored: cluster.range(RESTORED)?.iter().any(|item| item.key == RESTORED),
         };
         for image in records {
@@ -257,11 +257,11 @@ impl Site {
 }
 
 /// The visible snapshots of some images, the oldest first.
-pub(crate) struct Snapshots(SortedMap<ImageId, Vec<Snapshot>>);
+pub(crate) struct Snapshots(BTreeMap<ImageId, Vec<Snapshot>>);
 
 impl Snapshots {
     pub fn read(cluster: &mut Cluster, images: &[ImageId]) -> Result<Self, Error> {
-        let mut by_image = SortedMap::new();
+        let mut by_image = BTreeMap::new();
         for chunk in images.chunks(NUMBERS_MAX) {
             let keys: Keys = cluster.keys(&[of_numbers(chunk, layers::SNAPSHOTS)])?;
             for image in chunk {
@@ -286,7 +286,7 @@ pub(crate) fn grouped<T>(
     items: impl IntoIterator<Item = T>,
     group_of: impl Fn(&T) -> Option<String>,
 ) -> Vec<Vec<T>> {
-    let mut groups: SortedMap<String, Vec<T>> = SortedMap::new();
+    let mut groups: BTreeMap<String, Vec<T>> = BTreeMap::new();
     let mut alone = Vec::new();
     for item in items {
         match group_of(&item) {

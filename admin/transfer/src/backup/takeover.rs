@@ -4,7 +4,6 @@ use super::accounts::{self, Activations};
 use super::site::{Entry, Site};
 use admin_cluster::Error;
 use admin_cluster::cluster::Cluster;
-use collections::SortedMap;
 use meta::backup::txn::accounts::{self as rules, AccountState, Activation, DormantAccount};
 use meta::backup::txn::{jobs, standby};
 use meta::problems::missing_master_keys;
@@ -12,6 +11,7 @@ use meta::s3_endpoint::{Addresses, EndpointSettings};
 use meta::txn::{AdminError, Keys, settings, some_of, store_addresses};
 use placement::files::{Kind, SERVICES, is_volume};
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use wire::ImageId;
 use wire::control::MetaRequest;
 
@@ -66,11 +66,11 @@ fn is_store(entry: &Entry) -> bool {
 pub(crate) fn displaced_addresses(
     cluster: &mut Cluster,
     copies: &[&Entry],
-) -> Result<SortedMap<ImageId, Addresses>, Error> {
+) -> Result<BTreeMap<ImageId, Addresses>, Error> {
     let mut stores = Vec::from_iter(copies.iter().filter(|entry| is_store(entry)));
     stores.sort_by_key(|entry| (Reverse(entry.replica.term), entry.id()));
 
-    let mut displaced = SortedMap::new();
+    let mut displaced = BTreeMap::new();
     if stores.is_empty() {
         return Ok(displaced);
     }
@@ -122,7 +122,7 @@ fn obstacles_to_keys(keys: &Keys, site: &Site, job: &str, copies: &[&Entry]) -> 
     }
 
     let mut activations = Activations::default();
-    let mut effective = SortedMap::new();
+    let mut effective = BTreeMap::new();
     for (name, account) in accounts::dormant(keys, job) {
         let (activation, _) = rules::activate(keys, job, &name)?;
         if accounts::concerns(&name, [&account.state; 2], &images) {
@@ -145,7 +145,7 @@ pub(crate) struct PoolChange<'a> {
 
 /// Names the keys whose rights depend on a pool's name, and the images that they lose or gain in other pools.
 pub(crate) fn describe_changed_reach(
-    accounts: &SortedMap<String, DormantAccount>,
+    accounts: &BTreeMap<String, DormantAccount>,
     changes: &[PoolChange<'_>],
 ) -> Vec<String> {
     let changes = Vec::from_iter(changes.iter().filter(|change| change.from != change.to));

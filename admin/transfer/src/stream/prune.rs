@@ -19,9 +19,9 @@ use admin_cluster::data::lost::stored_ledger;
 use admin_cluster::data::transfer::{LostRange, TransferOptions};
 use admin_cluster::data::verify::{self, VerifyScope};
 use client::OpenMode;
-use collections::SortedSet;
 use placement::Image;
 use placement::layers::Snapshot;
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 /// How much of a backup is read in order to verify it.
@@ -61,7 +61,7 @@ pub struct LastCopies {
     /// The ranges that the newest backup lacks.
     pub skipped: Vec<Range<u64>>,
     /// The names of the backups that must stay: for each of those ranges, the last one that has it.
-    pub backups: SortedSet<String>,
+    pub backups: BTreeSet<String>,
 }
 
 /// `backups` are the names of an image's snapshots, the oldest first. Those of a disk lack nothing, since its stream fails instead.
@@ -78,7 +78,7 @@ pub fn last_copies(
 
     let skipped = skipped_in(cluster, image, newest, pace)?;
     let mut missing = skipped.clone();
-    let mut backups = SortedSet::new();
+    let mut backups = BTreeSet::new();
     for backup in earlier.iter().rev() {
         if missing.is_empty() {
             break;

@@ -20,7 +20,6 @@ use admin_cluster::data::transfer::{LostRange, TransferOptions};
 use admin_cluster::error::StreamError;
 use admin_cluster::{Error, Failure as _, Kind, users};
 use client::OpenMode;
-use collections::SortedSet;
 use kinship::Relation;
 use meta::txn::edit::Edit;
 use meta::txn::pool_losses::PoolLosses;
@@ -30,6 +29,7 @@ use placement::{Image, ImageState};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::ops::Range;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -111,11 +111,11 @@ pub(super) enum Request {
     Receive { undated: bool },
     /// Returns the lost ranges of the backup `id`: those that the cluster knows of, and any among the blocks that it does not share
     /// with the backups in `going`, which are about to be pruned. With `all`, every block is read.
-    Verify { id: String, going: SortedSet<String>, all: bool },
+    Verify { id: String, going: BTreeSet<String>, all: bool },
     /// Abandons an interrupted import.
     Abort,
     /// Removes the backups with these identities, and returns the names of those that were removed.
-    Prune { ids: SortedSet<String> },
+    Prune { ids: BTreeSet<String> },
     /// Returns the index of the first of these ancestors whose copy can be cloned, and the name of the image that has it.
     FindParent { ancestors: Vec<ParentQuery> },
     /// The source has been sent to the images of these names. If one of them had the source's name then, and there is no image of the
@@ -307,7 +307,7 @@ impl VisibleSnapshots {
         let cluster_id = cluster.id()?;
         let newest_first = cluster.snapshots(image.id)?.into_iter().rev().filter(|snapshot| !snapshot.hidden);
 
-        let mut seen = SortedSet::new();
+        let mut seen = BTreeSet::new();
         let (mut current, superseded): (Vec<_>, _) =
             newest_first.partition(|snapshot| seen.insert(identity(cluster_id, snapshot)));
         current.reverse();
@@ -485,7 +485,7 @@ impl Receiver<'_> {
         &mut self,
         channel: &mut Channel,
         id: &str,
-        going: &SortedSet<String>,
+        going: &BTreeSet<String>,
         mode: VerifyMode,
     ) -> Result<Vec<LostRange>, Error> {
         let cluster = &mut self.cluster;
@@ -565,7 +565,7 @@ impl Receiver<'_> {
         Ok(received.kept_as)
     }
 
-    fn prune(&mut self, ids: &SortedSet<String>) -> Result<Vec<String>, Error> {
+    fn prune(&mut self, ids: &BTreeSet<String>) -> Result<Vec<String>, Error> {
         let cluster_id = self.cluster.id()?;
         let image = self.cluster.image(&self.hello.name)?;
         let mut going = self.cluster.snapshots(image.id)?;

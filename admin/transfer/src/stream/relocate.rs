@@ -17,11 +17,11 @@ use admin_cluster::error::StreamError;
 use admin_cluster::own_snapshots::{take_snapshot_for, temporary_name};
 use admin_cluster::{Error, users};
 use client::OpenMode;
-use collections::SortedSet;
 use meta::txn::edit::{Edit, SnapshotPurpose};
 use meta::txn::{AdminError, moves};
 use placement::layers::{self, ImageOptions, Snapshot, Stage};
 use placement::{Image, ImageState};
+use std::collections::BTreeSet;
 use wire::{ImageId, Layer};
 
 /// How often a run catches up with a source that was written meanwhile.
@@ -209,7 +209,7 @@ impl ImageMove<'_> {
     /// Returns the stream of the oldest snapshot below this layer that has no copy yet.
     fn next_stream(&mut self, below: Layer) -> Result<Option<LocalStream>, Error> {
         let cluster_id = self.cluster.id()?;
-        let copies: SortedSet<String> = self.copies()?.into_iter().filter_map(|copy| copy.origin).collect();
+        let copies: BTreeSet<String> = self.copies()?.into_iter().filter_map(|copy| copy.origin).collect();
         let originals = self.cluster.snapshots(self.source)?.into_iter().filter(moves::is_copied);
         let (copied, missing): (Vec<_>, Vec<_>) =
             originals.partition(|original| copies.contains(&identity(cluster_id, original)));

@@ -30,13 +30,13 @@ use admin_cluster::units::ByteSize;
 use admin_cluster::words::dated_name;
 use admin_cluster::{Error, Kind, quotas};
 use client::OpenMode;
-use collections::{SortedMap, SortedSet};
 use kinship::InheritedBase;
 use meta::txn::AdminError;
 use meta::txn::edit::SnapshotPurpose;
 use placement::Image;
 use placement::layers::{ImageOptions, Snapshot, Stage};
 use reactor::invariant::holds;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::ClusterId;
 
 /// How the names of the snapshots that runs take begin.
@@ -145,13 +145,13 @@ struct SendSession<'a> {
     /// The identity of the target's cluster.
     target_cluster: String,
     /// The identities that the target image had under former names.
-    former_targets: SortedSet<String>,
+    former_targets: BTreeSet<String>,
     /// The ancestor's snapshot that the target has, if it has none of the image's own.
     inherited_base: Option<InheritedBase>,
     /// The identity and the name under which a restore sends a snapshot that the target has already.
     alias: Option<SnapshotRef>,
     /// The source's snapshots, by identity.
-    source_snapshots: SortedMap<String, Snapshot>,
+    source_snapshots: BTreeMap<String, Snapshot>,
     target_state: TargetState,
     /// The time in the source's cluster when the target reported its own.
     now_ms: u64,
@@ -208,10 +208,10 @@ impl<'a> SendSession<'a> {
             cluster_id,
             target: format!("{target_cluster}:{name}"),
             target_cluster,
-            former_targets: SortedSet::new(),
+            former_targets: BTreeSet::new(),
             inherited_base: None,
             alias: None,
-            source_snapshots: SortedMap::new(),
+            source_snapshots: BTreeMap::new(),
             target_state: TargetState::default(),
             now_ms: 0,
             report,
@@ -573,7 +573,7 @@ impl<'a> SendSession<'a> {
 
         let image = self.image.id;
         let now_ms = self.now_ms;
-        let mut taken: SortedSet<String> =
+        let mut taken: BTreeSet<String> =
             self.source_snapshots.values().map(|snapshot| snapshot.name.clone()).collect();
         taken.extend(self.target_state.snapshots.iter().map(|backup| backup.snapshot.name.clone()));
 

@@ -1,7 +1,7 @@
 //! Which backups `image send` keeps. Backups are counted, never aged: nights that fail cost none of the older ones.
 
-use collections::{SortedMap, SortedSet};
 use meta::date::Period;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The rules for which backups to keep. Without any rule, all are kept.
 #[derive(Clone, Debug, Default)]
@@ -9,7 +9,7 @@ pub struct RetentionPolicy {
     /// How many of the newest backups are kept.
     pub last: u32,
     /// Maps the length of a period, in seconds, to a count. The first backup is kept in that many of the last periods that have one.
-    pub periods: SortedMap<u64, u32>,
+    pub periods: BTreeMap<u64, u32>,
 }
 
 impl RetentionPolicy {
@@ -24,7 +24,7 @@ impl RetentionPolicy {
         }
 
         let times = distrust_backward_times(times);
-        let mut kept: SortedSet<usize> = (0..times.len()).rev().take(self.last.max(1) as usize).collect();
+        let mut kept: BTreeSet<usize> = (0..times.len()).rev().take(self.last.max(1) as usize).collect();
         for (&seconds, &count) in periods {
             let firsts = first_of_each_period(&times, Period { seconds, at_s: 0 });
             // While there are fewer periods than the rule keeps, it reaches back to the very first backup.

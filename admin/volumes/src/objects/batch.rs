@@ -8,13 +8,13 @@ use admin_cluster::context::Context;
 use admin_cluster::operation::require;
 use admin_cluster::plan::Plan;
 use admin_cluster::units::ByteSize;
-use collections::SortedMap;
 use futures_util::future::join_all;
 use meta::txn::{counted, some_of};
 use s3_protocol::{
     Bucket, Condition, DeletedVersion, Entry, Error as Refusal, EtagMatch, ListPage, ListQuery, ListScope,
     ObjectName, Op, PAGE_MAX, Versioning,
 };
+use std::collections::BTreeMap;
 
 const KEYS_MAX: usize = 1000;
 const OBJECTS_MAX: usize = 100_000;
@@ -25,7 +25,7 @@ const ACTION: &str = "delete the objects";
 pub struct Batch {
     store: Store,
     bucket: Bucket,
-    entries: SortedMap<String, Entry>,
+    entries: BTreeMap<String, Entry>,
 }
 
 /// The condition that an object has the same ETag as before.
@@ -76,7 +76,7 @@ impl Batch {
     ) -> Result<Self, Error> {
         require(keys.len() <= KEYS_MAX, ACTION, &format!("give at most {KEYS_MAX} keys"))?;
         let (bucket, _) = store.bucket(bucket)?;
-        let mut batch = Self { store, bucket, entries: SortedMap::new() };
+        let mut batch = Self { store, bucket, entries: BTreeMap::new() };
 
         for key in keys {
             ObjectPath::check_key(key)?;

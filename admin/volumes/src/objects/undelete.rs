@@ -9,12 +9,12 @@ use admin_cluster::context::Context;
 use admin_cluster::operation::require;
 use admin_cluster::plan::Plan;
 use admin_cluster::units::{ByteSize, Seconds};
-use collections::SortedSet;
 use meta::date::date;
 use meta::txn::{counted, some_of};
 use s3_protocol::{
     Bucket, Entry, ListPage, ListQuery, ListScope, ObjectName, Op, PAGE_MAX, VersionId, Versioning,
 };
+use std::collections::BTreeSet;
 
 /// A run takes no further object once it has this many markers, and no object may have more.
 const MARKERS_MAX: usize = 100_000;
@@ -182,7 +182,7 @@ impl DeletedObjects {
             bypasses_governance: false,
         })?;
 
-        let replaced = SortedSet::from_iter(failed.into_iter().map(|(key, _)| *key)).len();
+        let replaced = BTreeSet::from_iter(failed.into_iter().map(|(key, _)| *key)).len();
         let mut text = format!("{} restored", counted(self.objects.len() - replaced, "object", "objects"));
         if replaced > 0 {
             text += &format!("; {replaced} more had been stored again meanwhile");

@@ -6,10 +6,10 @@ use admin_cluster::cluster::Cluster;
 use admin_cluster::error::DisplayUser;
 use admin_cluster::files::{FsDetails, Services, describe_export, describe_fs_quota, export_flags};
 use admin_cluster::units::ByteSize;
-use collections::SortedSet;
 use meta::txn::{counted, some_of};
 use placement::files::{Export, ExportPath, Kind};
 use serde::Serialize;
+use std::collections::BTreeSet;
 
 fn networks(shown: &FsDetails) -> Option<String> {
     let all = Vec::from_iter(shown.all_exports().map(describe_export));
@@ -22,7 +22,7 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster) -> Result<(), Error> 
         .with(">FILES", |line| or_unknown(line.files))
         .with("EXPORTED TO", |line| or_dash(networks(line)));
     global.either(&all, &table.text())?;
-    global.remark(SortedSet::from_iter(all.iter().filter_map(|line| line.status.unserved_because.as_ref())));
+    global.remark(BTreeSet::from_iter(all.iter().filter_map(|line| line.status.unserved_because.as_ref())));
     Ok(())
 }
 

@@ -11,9 +11,9 @@ use admin_reports::listings::images::{
     self, CopySource, CountedSnapshot, ImageFilter, ImageInfo, ImageListing, ImagePage, ListedImage,
 };
 use admin_reports::usage::{self, ImageSpace, SpaceUsage};
-use collections::SortedMap;
 use meta::date::date;
 use meta::txn::{counted, some_of};
+use std::collections::BTreeMap;
 use wire::ImageId;
 
 /// How long the space is counted for a column of the list.
@@ -99,7 +99,7 @@ pub(super) fn list(global: &Global, cluster: &mut Cluster, args: &ListArgs) -> R
     let pools = shown.iter().map(|line| line.details.image.pool).collect();
     // Counting takes a pass over the whole pools, which a page is to spare.
     let measured = (!args.no_users && page.is_none()).then(|| usage::count(cluster, &pools, LIST_LIMIT));
-    let used: SortedMap<ImageId, ByteSize> =
+    let used: BTreeMap<ImageId, ByteSize> =
         measured.iter().flatten().flatten().map(|used| (used.id, ByteSize(used.used_bytes))).collect();
     let table = Table::of(&shown)
         .with("NAME", |line| &line.details.image.name)

@@ -5,9 +5,9 @@ use admin_cluster::Error;
 use admin_cluster::cluster::Cluster;
 use admin_cluster::family::CloneGraph;
 use admin_cluster::units::disk_size;
-use collections::SortedSet;
 use meta::date::date;
 use placement::layers::{Lineage, Snapshot};
+use std::collections::BTreeSet;
 use wire::ImageId;
 
 /// Of one image, or of all.
@@ -27,7 +27,7 @@ pub(super) fn run(global: &Global, cluster: &mut Cluster, name: Option<&str>) ->
 
     let table = Table::new(&["NAME", ">SIZE", "CREATED", "NOTES"]);
     let sees_all_clones = cluster.sees_all_images()?;
-    let mut tree = Tree { cluster, family: &family, sees_all_clones, table, drawn: SortedSet::new() };
+    let mut tree = Tree { cluster, family: &family, sees_all_clones, table, drawn: BTreeSet::new() };
     for root in roots {
         tree.draw(root, Default::default())?;
     }
@@ -39,7 +39,7 @@ struct Tree<'a> {
     family: &'a CloneGraph,
     sees_all_clones: bool,
     table: Table,
-    drawn: SortedSet<ImageId>,
+    drawn: BTreeSet<ImageId>,
 }
 
 /// What stands before a child's name, and before those of its own children.

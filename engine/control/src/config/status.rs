@@ -3,10 +3,9 @@
 use super::{ControlError, Voter};
 use crate::restored::copies::{CopyPart, MetaCopy, PARTS_WAITING_MAX};
 use crate::restored::{Backup, Catalogue, Journal};
-use collections::SortedMap;
 use placement::layout::DiskTraits;
 use placement::restored::CopyGaps;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt::{self, Display, Formatter};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -131,7 +130,7 @@ pub struct StatusInner {
     /// The same for their journals (`ControlStatus::offer_journal`).
     pub journals: Vec<Arc<Journal>>,
     /// What the node has found out about its disks (`ControlStatus::offer_traits`).
-    pub traits: SortedMap<DiskUuid, DiskTraits>,
+    pub traits: BTreeMap<DiskUuid, DiskTraits>,
 }
 
 impl ControlStatus {

@@ -9,9 +9,9 @@ use crate::decide::leaps;
 use crate::server::{RequestContext, Server};
 use crate::write::lease::RegistrarRequest;
 use crate::write::{Answer, PartId, Tag};
-use collections::SortedMap;
 use reactor::Env;
 use reactor::invariant::OrBug;
+use std::collections::BTreeMap;
 use wire::Status;
 use wire::control::{MetaReply, MetaRequest};
 
@@ -28,7 +28,7 @@ pub(super) enum Requester {
 /// The requests in flight, by their tickets. The first ticket is 1.
 #[derive(Default)]
 pub(super) struct Requests {
-    in_flight: SortedMap<u64, Requester>,
+    in_flight: BTreeMap<u64, Requester>,
     last_ticket: u64,
 }
 

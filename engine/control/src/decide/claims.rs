@@ -26,11 +26,11 @@ use crate::decide::director::salvage::salvage;
 use crate::planted::{Bug, Planted};
 use crate::records::{GuardedWrite, put};
 use crate::view::{PgEntry, View};
-use collections::{SortedMap, SortedSet};
 use engine::msg::generation;
 use meta::txn::disks::dead_host_advice;
 use placement::{Disk, DiskFailure, DiskRecord, FailureReason, LogMark, PgRecord, SliceMark, key};
 use reactor::invariant::holds;
+use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
 use wire::control::{Compare, Write};
 use wire::{DiskUuid, Epoch, GroupId, NodeId, PgId, Revision, SessionId, SliceId};
@@ -198,15 +198,15 @@ pub fn judge(
 #[derive(Default)]
 pub struct OldCopies {
     /// This node's slices on such disks.
-    slices: SortedSet<SliceId>,
+    slices: BTreeSet<SliceId>,
     /// The PGs whose records call one of `slices` in sync.
-    records: SortedMap<PgId, PgEntry>,
+    records: BTreeMap<PgId, PgEntry>,
     /// The next records of the PGs that cannot do without `slices`, should a person accept the loss.
-    salvaged: SortedMap<PgId, PgRecord>,
+    salvaged: BTreeMap<PgId, PgRecord>,
     /// The coded PGs that have too few other members in sync.
-    short: SortedSet<PgId>,
+    short: BTreeSet<PgId>,
     /// The slices of all disks that went back earlier and have not been recovered yet.
-    gone_back: SortedSet<SliceId>,
+    gone_back: BTreeSet<SliceId>,
     /// The revision of the map that all this was taken from.
     seen: Revision,
     /// Set if a PG is short. It holds until another node's old disk is taken back, too.
@@ -226,8 +226,8 @@ pub struct OldCopyRemoval {
 
 impl OldCopies {
     /// Finds the PGs of these slices in a map whose revision is `seen`.
-    pub fn find(view: &View, seen: Revision, slices: SortedSet<SliceId>) -> Self {
-        let pgs: SortedSet<PgId> = slices.iter().flat_map(|slice| view.pgs_of_slice(*slice)).collect();
+    pub fn find(view: &View, seen: Revision, slices: BTreeSet<SliceId>) -> Self {
+        let pgs: BTreeSet<PgId> = slices.iter().flat_map(|slice| view.pgs_of_slice(*slice)).collect();
         let accepted = &slices_of_disks(view, |disk| disk.may_be_old) & &slices;
         let gone_back = slices_of_disks(view, |disk| disk.gone_back);
 
@@ -245,7 +245,7 @@ impl OldCopies {
     }
 
     /// `accepted` are the slices whose loss a person has accepted.
-    fn add(&mut self, view: &View, pg: PgId, entry: &PgEntry, accepted: &SortedSet<SliceId>) {
+    fn add(&mut self, view: &View, pg: PgId, entry: &PgEntry, accepted: &BTreeSet<SliceId>) {
         self.records.insert(pg, entry.clone());
 
         let record = &entry.record;
@@ -272,7 +272,7 @@ impl OldCopies {
     }
 
     /// Whether these are the PGs of just these slices, from a map that is not older than `revision`.
-    pub fn covers(&self, slices: &SortedSet<SliceId>, revision: Revision) -> bool {
+    pub fn covers(&self, slices: &BTreeSet<SliceId>, revision: Revision) -> bool {
         self.seen >= revision && self.slices == *slices
     }
 
@@ -348,7 +348,7 @@ impl OldCopies {
     }
 }
 
-fn slices_of_disks(view: &View, is_chosen: fn(&&DiskRecord) -> bool) -> SortedSet<SliceId> {
+fn slices_of_disks(view: &View, is_chosen: fn(&&DiskRecord) -> bool) -> BTreeSet<SliceId> {
     view.disks().filter(is_chosen).flat_map(|disk| &disk.slices).map(|mark| mark.slice).collect()
 }
 
@@ -478,7 +478,7 @@ mod tests {
             PgEntry { record: PgRecord { in_sync, ..PgRecord::default() }, revision: Revision(1) }
         };
         let pg = |index| PgId { pool: wire::PoolId(1), index };
-        let mut records: SortedMap<PgId, PgEntry> =
+        let mut records: BTreeMap<PgId, PgEntry> =
             (1..=pgs).map(|index| (pg(index), entry(&[1, 9]))).collect();
         records.insert(pg(0), entry(&[1]));
         OldCopies {

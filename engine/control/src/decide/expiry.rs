@@ -13,13 +13,13 @@ use crate::txn::Keys;
 use crate::txn::join::Grant;
 use crate::units::MS_PER_S;
 use crate::view::View;
-use collections::SortedMap;
 use meta::audit;
 use meta::txn::edit::SENDING;
 use meta::txn::store_addresses;
 use placement::layers::{OPTIONS, TRASH, key_of};
 use placement::{Successor, key};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use wire::control::{Compare, KeyValue, MetaRequest, Write};
 use wire::{ImageId, NodeId};
 
@@ -105,7 +105,7 @@ fn all_expiring<'a>(view: &'a View, mirror: &'a Mirror) -> impl Iterator<Item = 
 
 /// The transactions that are due.
 pub(crate) fn plan(view: &View, mirror: &Mirror, time: ClusterTime, audit: AuditMode) -> Vec<CleanupTxn> {
-    let mut unclaimed: SortedMap<&str, &KeyValue> = mirror
+    let mut unclaimed: BTreeMap<&str, &KeyValue> = mirror
         .range(COUNTDOWNS)
         .filter_map(|item| Some((item.key.strip_prefix(COUNTDOWNS)?, &**item)))
         .collect();

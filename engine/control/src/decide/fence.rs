@@ -14,16 +14,16 @@
 //! - A revision is known only when each core has confirmed it, has stopped, or has no lease left from before the query.
 
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use engine::ToData;
 use reactor::Mono;
 use reactor::invariant::holds;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{CoreId, NodeId, PgId, Revision, SessionId};
 
 /// The nodes that have to see a PG's record before the PG serves.
 #[derive(Default)]
 struct AwaitedNodes {
-    nodes: SortedSet<NodeId>,
+    nodes: BTreeSet<NodeId>,
     /// All nodes are to be added that are live when the view has the whole revision.
     includes_all: bool,
     revision: Revision,
@@ -45,17 +45,17 @@ impl RecordsQuery {
 
 #[derive(Default)]
 pub(crate) struct ReadFence {
-    waits: SortedMap<PgId, AwaitedNodes>,
+    waits: BTreeMap<PgId, AwaitedNodes>,
     /// The last revision that has changed a record.
     latest: Revision,
     /// The last revision that has dropped a member on this node.
     dropped_here: Revision,
     query: RecordsQuery,
     /// The cores that have yet to answer the query.
-    unanswered: SortedSet<CoreId>,
+    unanswered: BTreeSet<CoreId>,
     /// The end of the last lease that the cores got before the query.
     lease_until: Mono,
-    stopped: SortedSet<CoreId>,
+    stopped: BTreeSet<CoreId>,
     known: Revision,
 }
 

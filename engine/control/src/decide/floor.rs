@@ -16,8 +16,8 @@
 use crate::config::{ControlConfig, ControlError};
 use crate::periods::RETRY_MS;
 use crate::view::View;
-use collections::SortedMap;
 use reactor::Mono;
+use std::collections::BTreeMap;
 use wire::{NodeId, Release, SessionId};
 
 /// After this many lease periods, a key in `/live` belongs to a running process. A new leader starts all leases afresh.
@@ -76,8 +76,8 @@ impl FloorCheck {
 /// The other nodes below the floor that are live, and those that are refused for it.
 #[derive(Default)]
 pub(crate) struct OlderNodes {
-    live_since: SortedMap<NodeId, Mono>,
-    barred_until: SortedMap<NodeId, Mono>,
+    live_since: BTreeMap<NodeId, Mono>,
+    barred_until: BTreeMap<NodeId, Mono>,
 }
 
 impl OlderNodes {

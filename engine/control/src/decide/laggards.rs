@@ -9,7 +9,7 @@
 use crate::decide::director::pg_record::finish_hand_over;
 use crate::periods::{EXCLUDED_LAG_MS, LAG_MS};
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{NodeId, PgId, Revision, SessionId};
 
 /// On top of that, a node may take this many times as long as half of the nodes did.
@@ -73,12 +73,12 @@ pub(crate) struct Laggards {
     /// The PG whose record has changed last. Once it is removed, a node that starts later never sees that revision.
     latest_pg: Option<PgId>,
     /// The PGs between the halves of a hand-over.
-    hand_overs: SortedSet<PgId>,
+    hand_overs: BTreeSet<PgId>,
     /// Those that have yet to be examined in this pass.
     unexamined: Vec<PgId>,
-    revisions: SortedMap<SessionId, OwedRevisions>,
-    consents: SortedMap<SessionId, OwedConsent>,
-    suspended: SortedSet<SessionId>,
+    revisions: BTreeMap<SessionId, OwedRevisions>,
+    consents: BTreeMap<SessionId, OwedConsent>,
+    suspended: BTreeSet<SessionId>,
 }
 
 /// The excluded node's session that could finish this PG's hand-over. The director itself gives up those of other nodes.
@@ -115,7 +115,7 @@ impl Laggards {
     }
 
     /// Returns the leases that are not to be renewed. The view must have all of a revision.
-    pub(crate) fn on_tick(&mut self, view: &View, ran_ms: u64) -> SortedSet<u64> {
+    pub(crate) fn on_tick(&mut self, view: &View, ran_ms: u64) -> BTreeSet<u64> {
         self.update_revisions(view, ran_ms);
         self.update_consents(view, ran_ms);
 

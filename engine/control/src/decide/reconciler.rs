@@ -23,10 +23,10 @@ use crate::txn::votes::{self, Roster};
 use crate::txn::{disks, nodes};
 use crate::units::NS_PER_S;
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use meta::{audit, domains};
 use reactor::invariant::{OrBug, holds};
 use reactor::{Mono, Retry, WallMs};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{MetaReply, MetaRequest};
 use wire::{NodeId, Status};
 
@@ -47,9 +47,9 @@ impl From<MetaRequest> for CleanupTxn {
 pub struct Reconciler {
     planted: Planted,
     retry: Retry,
-    down_since: SortedMap<NodeId, Mono>,
+    down_since: BTreeMap<NodeId, Mono>,
     /// When a node's whole rack was last down. Its time runs from then: the hosts of a rack come back one by one.
-    domain_down_at: SortedMap<NodeId, Mono>,
+    domain_down_at: BTreeMap<NodeId, Mono>,
     leads_since: Option<Mono>,
     last_out_settles_at: Mono,
     clock: Clock,
@@ -168,7 +168,7 @@ impl Reconciler {
         let is_dead = |node: &NodeId| {
             view.grace_s(*node).is_some_and(|grace_s| self.is_down_for(view, *node, grace_s, now))
         };
-        let dead: SortedSet<NodeId> = self.down_since.keys().copied().filter(is_dead).collect();
+        let dead: BTreeSet<NodeId> = self.down_since.keys().copied().filter(is_dead).collect();
         let alone = dead.iter().copied().filter(|node| self.is_down_alone(view, *node, now)).collect();
 
         let down = dead.iter().copied().filter(|node| !view.live().contains_key(node)).collect();
@@ -187,7 +187,7 @@ impl Reconciler {
     }
 
     /// Hosts go out one by one. Copies that stay on the last one beyond a short time wait for space, and hold up no other.
-    fn plan_mark_out(&mut self, view: &View, dead: &SortedSet<NodeId>, now: Mono) -> Option<MetaRequest> {
+    fn plan_mark_out(&mut self, view: &View, dead: &BTreeSet<NodeId>, now: Mono) -> Option<MetaRequest> {
         if now < self.last_out_settles_at && nodes::has_copies_on_out_nodes(view) {
             return None;
         }
@@ -226,7 +226,7 @@ impl Reconciler {
         &self,
         view: &View,
         roster: &Roster,
-        dead: &SortedSet<NodeId>,
+        dead: &BTreeSet<NodeId>,
         now: Mono,
     ) -> Option<MetaRequest> {
         let mut absent = roster.joining.iter().filter(|node| !view.live().contains_key(node));

@@ -15,12 +15,12 @@ use crate::observe::mirror::Mirror;
 use crate::planted::Bug;
 use crate::records::{GuardedWrite, put, put_leased};
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use consensus::{GROUP_KEY, Group};
 use placement::{Disk, DiskRecord, FailureReason, Live, Node, key};
 use reactor::Mono;
 use reactor::invariant::impossible;
 use serde::de::DeserializeOwned;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Compare, KeyValue, MetaRequest, Write};
 use wire::{DiskUuid, NodeId, Revision, SessionId, SliceId};
 
@@ -132,7 +132,7 @@ pub struct Registration {
     stored_live: Option<Fetched<Live>>,
     /// It is read only for a node without a record.
     is_removed: Option<bool>,
-    stored_disks: SortedMap<DiskUuid, Fetched<DiskRecord>>,
+    stored_disks: BTreeMap<DiskUuid, Fetched<DiskRecord>>,
     /// The store's revision when it last answered about a disk. Plans from an older view are not used.
     disks_read_at: Revision,
 
@@ -142,7 +142,7 @@ pub struct Registration {
 
     old_copies: OldCopies,
     /// For each disk whose traits the node has found out, the write of them if one is needed.
-    traits: SortedMap<DiskUuid, Option<GuardedWrite>>,
+    traits: BTreeMap<DiskUuid, Option<GuardedWrite>>,
     /// The revision of the view that `traits` and `floor` follow from.
     view_revision: Revision,
 
@@ -459,7 +459,7 @@ impl Registration {
     }
 
     /// The slices on disks that have gone back in time.
-    fn old_slices(&self, config: &ControlConfig) -> SortedSet<SliceId> {
+    fn old_slices(&self, config: &ControlConfig) -> BTreeSet<SliceId> {
         let is_old = |disk: &&Disk| {
             !self.is_opening(disk) && self.judge(config, disk).is_err_and(|refusal| refusal.is_old())
         };

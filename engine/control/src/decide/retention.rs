@@ -12,10 +12,10 @@ use crate::records::put;
 use crate::txn::Keys;
 use crate::txn::snapshots::{self, NewSnapshot};
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use meta::flushes::{FLUSH_WAIT_MS, FlushError, FlushRequester, TAKEOVER_WAIT_MS};
 use placement::layers::{self, ImageOptions, Layers, Snapshot, key_of};
 use placement::{Image, key};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::access::share;
 use wire::control::{MetaRequest, Write};
 use wire::{ImageId, Layer};
@@ -54,7 +54,7 @@ fn plan_schedules(
     queue.follow_clock(view, time);
 
     let mut requests = Vec::new();
-    let mut by_owners: SortedMap<_, u64> = SortedMap::new();
+    let mut by_owners: BTreeMap<_, u64> = BTreeMap::new();
     for _ in 0..LOOKS_MAX {
         let Some(image) = queue.pop_due(time) else { break };
         let Some(options) = view.layers().options.get(&image) else { continue };
@@ -96,7 +96,7 @@ fn plan_collection(view: &View, mirror: &Mirror, planted: Planted) -> Vec<Cleanu
     let is_parent = |image, layer| map.has_clones(image, layer) && !planted.has(Bug::ParentCollected);
     let unneeded = map.hidden().iter().filter(|(image, layer)| !is_parent(*image, *layer));
     let removed = view.irregular_images().iter().filter(|image| view.is_gone(**image));
-    let candidates: SortedSet<&ImageId> = unneeded.map(|(image, _)| image).chain(removed).collect();
+    let candidates: BTreeSet<&ImageId> = unneeded.map(|(image, _)| image).chain(removed).collect();
 
     let records = candidates.into_iter().filter_map(|image| map.of(*image));
     let requests = records.filter_map(|layers| collect(view, mirror, layers, is_parent));

@@ -14,10 +14,10 @@ use super::claims::{OldCopies, OldCopyRemoval};
 use super::{NodeFacts, untrusted};
 use crate::records::{put, while_live};
 use crate::view::View;
-use collections::SortedSet;
 use engine::msg::DamagedPart;
 use placement::{DiskRecord, PgRecord, key};
 use reactor::invariant::OrBug;
+use std::collections::BTreeSet;
 use wire::control::{Compare, MetaRequest};
 use wire::{CoreId, SliceId};
 
@@ -49,7 +49,7 @@ pub(crate) fn next_step(facts: NodeFacts<'_>, slice: SliceId, part: DamagedPart)
         return SalvageStep::Wait;
     }
 
-    let old = OldCopies::find(view, mirror.revision(), SortedSet::from([slice]));
+    let old = OldCopies::find(view, mirror.revision(), BTreeSet::from([slice]));
     if !known.may_be_old {
         let records = || view.pgs_of_slice(slice).filter_map(|pg| Some(&view.pgs().get(&pg)?.record));
         let is_merged = records().any(|record| is_merged(record, slice));

@@ -5,16 +5,16 @@
 use crate::clock::ClusterTime;
 use crate::periods::{SCHEDULE_DRIFT_MAX_MS, SCHEDULE_REVIEW_MS};
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use meta::rights::image_of_key;
 use placement::key::IMAGES;
 use placement::layers::{LAYERS, OPTIONS, SNAPSHOTS};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::ImageId;
 
 #[derive(Debug, Default)]
 pub(crate) struct ScheduleQueue {
-    by_time: SortedSet<(u64, ImageId)>,
-    due_ms: SortedMap<ImageId, u64>,
+    by_time: BTreeSet<(u64, ImageId)>,
+    due_ms: BTreeMap<ImageId, u64>,
     /// The date less the running time when the queue was filled. `None` while this node does not lead.
     offset_ms: Option<i128>,
     /// The running time of the last pass.

@@ -3,16 +3,16 @@
 //! The data cores get a message whenever the class changes. All slices of a disk get the same account of its time.
 
 use crate::view::View;
-use collections::SortedSet;
 use engine::{Spindle, ToData};
 use placement::Disk;
 use placement::layout::HARD_DISK_CLASS;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use wire::{CoreId, DiskUuid};
 
 /// The disks that the data cores take for hard disks.
 #[derive(Default)]
-pub(crate) struct Spindles(SortedSet<DiskUuid>);
+pub(crate) struct Spindles(BTreeSet<DiskUuid>);
 
 impl Spindles {
     /// The classes that have changed, as messages to the data cores.

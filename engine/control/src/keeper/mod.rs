@@ -23,11 +23,11 @@ pub use states::{CatalogueJob, JournaledState, NodeCatalogue, StatePacker};
 
 use crate::config::ControlStatus;
 use crate::thresholds::Thresholds;
-use collections::SortedMap;
 use disk::{JournalStatus, KeptDisk};
 use engine_store::JournalRequest;
 use reactor::Mono;
 use states::StateNumber;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use wire::{DiskUuid, NodeId, SliceId};
 
@@ -63,7 +63,7 @@ pub struct CopyKeeper {
     catalogue: Option<NodeCatalogue>,
     /// Whether the catalogue is the only current copy on the node's disks.
     lacks_journal: bool,
-    disks: SortedMap<DiskUuid, KeptDisk>,
+    disks: BTreeMap<DiskUuid, KeptDisk>,
 }
 
 impl CopyKeeper {
@@ -78,7 +78,7 @@ impl CopyKeeper {
             catalogued_at: Mono::default(),
             catalogue: None,
             lacks_journal: true,
-            disks: SortedMap::new(),
+            disks: BTreeMap::new(),
         }
     }
 

@@ -10,9 +10,8 @@
 //! - Every change since the oldest checkpoint is in `changes`.
 //! - There are at most `CHANGES_MAX` changes, and as many checkpoints.
 
-use collections::SortedMap;
 use placement::key::is_stats_part;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use wire::Revision;
 use wire::control::KeyValue;
 use wire::crc::block_crc;
@@ -90,14 +89,14 @@ impl History {
     }
 
     /// The keys that have changed since a state, and whether each existed in it. `None` if that state is not known.
-    pub(crate) fn changed_since(&self, position: Position) -> Option<SortedMap<&str, bool>> {
+    pub(crate) fn changed_since(&self, position: Position) -> Option<BTreeMap<&str, bool>> {
         let later = self.checkpoints.partition_point(|known| known.position.revision <= position.revision);
         let checkpoint =
             self.checkpoints.get(later.checked_sub(1)?).filter(|known| known.position == position)?;
 
         // The oldest change of a key is inserted last.
         let newest_first = self.changes.iter().rev().take((self.total - checkpoint.changes) as usize);
-        let mut keys = SortedMap::new();
+        let mut keys = BTreeMap::new();
         for change in newest_first {
             keys.insert(&*change.key, change.existed);
         }

@@ -7,10 +7,9 @@
 //! Only the oldest update is compared or applied, so the mirror does not change during a comparison.
 
 use crate::observe::mirror::Mirror;
-use collections::SortedSet;
 use consensus::{Items, Kv};
 use placement::key::{STATS, is_stats_part};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::iter::Peekable;
 use std::rc::Rc;
 use wire::Revision;
@@ -180,7 +179,7 @@ impl Incoming {
 /// Adds the deletion of the further parts of the statistics that a difference lacks.
 fn with_stale_parts(mut changes: Vec<Change>, mirror: &Mirror) -> Vec<Change> {
     let keys = changes.iter().map(|change| key_and_item(change).0);
-    let present = SortedSet::from_iter(keys.filter(|key| is_stats_part(key)));
+    let present = BTreeSet::from_iter(keys.filter(|key| is_stats_part(key)));
     let stale = mirror.range(STATS).filter(|item| is_stats_part(&item.key) && !present.contains(&*item.key));
 
     let deletes = Vec::from_iter(stale.map(|item| Change::Delete { key: item.key.clone() }));

@@ -9,9 +9,9 @@ use crate::periods::READER_GRACE_MS;
 use crate::txn::{Keys, snapshots};
 use crate::view::LayerMap;
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use placement::layers::Snapshot;
 use reactor::Mono;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::MetaRequest;
 use wire::{ImageId, Layer, Revision};
 
@@ -24,9 +24,9 @@ const REMOVED_MAX: usize = 32;
 pub(crate) fn to_list(
     map: &LayerMap,
     open: impl Iterator<Item = (ImageId, Layer)>,
-) -> SortedSet<(ImageId, Layer)> {
+) -> BTreeSet<(ImageId, Layer)> {
     let expires = |snapshot: &Snapshot| snapshot.temporary || snapshot.period_s.is_some();
-    let all: SortedSet<_> = open.filter(|id| map.snapshot(*id).is_some_and(expires)).collect();
+    let all: BTreeSet<_> = open.filter(|id| map.snapshot(*id).is_some_and(expires)).collect();
     all.into_iter().take(LISTED_MAX).collect()
 }
 
@@ -36,7 +36,7 @@ pub(crate) struct SnapshotReaders {
     now: Mono,
     /// When this node began to lead, and the revision then. It does not know who read older snapshots just before.
     since: Option<(Mono, Revision)>,
-    last_read: SortedMap<(ImageId, Layer), Mono>,
+    last_read: BTreeMap<(ImageId, Layer), Mono>,
 }
 
 impl SnapshotReaders {

@@ -1,12 +1,12 @@
 //! What the data cores have said of this node's slices: which are open or have failed, and how far each has come.
 
-use collections::{SortedMap, SortedSet};
 use engine::msg::{Cuts, Opened};
 use placement::{Disk, LogMark};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::SliceId;
 
 /// How far this node's slices have come, as their stores say.
-pub type Generations = SortedMap<SliceId, SliceProgress>;
+pub type Generations = BTreeMap<SliceId, SliceProgress>;
 
 /// How far a slice has come.
 #[derive(Clone, Copy, Debug, Default)]
@@ -27,10 +27,10 @@ impl From<&Opened> for SliceProgress {
 #[derive(Default)]
 pub(crate) struct OwnSlices {
     /// The slices that are open or have failed. The others are being opened.
-    opened: SortedMap<SliceId, Result<Opened, String>>,
+    opened: BTreeMap<SliceId, Result<Opened, String>>,
     generations: Generations,
     /// The slices of disks that were refused after they had been opened, or that have been retired.
-    abandoned: SortedSet<SliceId>,
+    abandoned: BTreeSet<SliceId>,
 }
 
 impl OwnSlices {

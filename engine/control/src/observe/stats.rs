@@ -8,7 +8,6 @@ use crate::records::while_live;
 use crate::thresholds::Thresholds;
 use crate::units::NS_PER_MS;
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use engine::msg::PgReport;
 use meta::restored::record_json;
 use placement::restored::CopyGaps;
@@ -17,6 +16,7 @@ use placement::{
     key,
 };
 use reactor::{Mono, Shortage, WallMs};
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use wire::control::{MetaReply, MetaRequest, Write};
 use wire::{DiskUuid, NodeId, PgId, PoolId, SessionId, SliceId};
@@ -57,27 +57,27 @@ impl DiskAssessment {
 #[derive(Default)]
 pub struct Stats {
     thresholds: Thresholds,
-    pgs: SortedMap<PgId, PgStat>,
-    slices: SortedMap<SliceId, SliceStat>,
+    pgs: BTreeMap<PgId, PgStat>,
+    slices: BTreeMap<SliceId, SliceStat>,
     /// Slices that are lost when the process ends, and why.
-    failing: SortedMap<SliceId, FailureReason>,
-    assessments: SortedMap<SliceId, DiskAssessment>,
+    failing: BTreeMap<SliceId, FailureReason>,
+    assessments: BTreeMap<SliceId, DiskAssessment>,
     limit_met: Option<LimitMet>,
     lacks_io_uring: bool,
     /// Bounded by the disks that a process can open. Readers ignore those that are not in the node's record.
-    nvme: SortedMap<DiskUuid, NvmeHealth>,
+    nvme: BTreeMap<DiskUuid, NvmeHealth>,
     recovery: RecoveryMeter,
     recovered_per_minute: Option<NonZeroU64>,
     /// The parts that have to be written.
-    dirty: SortedSet<u32>,
+    dirty: BTreeSet<u32>,
     /// The parts that were written under this session.
-    written: SortedSet<u32>,
+    written: BTreeSet<u32>,
     in_flight: Option<u32>,
     next: Mono,
     /// When a report is due in which only counts have changed.
     next_counts: Mono,
     /// The dirty parts in which more than counts have changed.
-    news: SortedSet<u32>,
+    news: BTreeSet<u32>,
     /// The part that was written last. They take turns, so that one that always changes holds up no other.
     last_part: Option<u32>,
     copy_gaps: Option<CopyGaps>,

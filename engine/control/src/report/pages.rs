@@ -8,8 +8,8 @@ use crate::report::metrics::{ControlMetrics, set_total};
 use crate::route::MetaRoute;
 use crate::units::{MS_PER_S, NS_PER_S};
 use crate::write::{NodeState, Parts};
-use collections::SortedMap;
 use reactor::{ConnId, Env, Mono, WallMs};
+use std::collections::BTreeMap;
 use support_metrics::http::{Http, Page};
 use wire::pages::{HEALTHY, UNREGISTERED};
 
@@ -34,7 +34,7 @@ pub(crate) struct PageSources<'a> {
 pub(crate) struct Pages {
     pub http: Http,
     /// The connections that wait for the metrics.
-    scrapes: SortedMap<ConnId, Scrape>,
+    scrapes: BTreeMap<ConnId, Scrape>,
     metrics: Option<ControlMetrics>,
     denials: DenialLog,
     /// The greatest lateness of a tick since the last scrape.
@@ -45,7 +45,7 @@ impl Pages {
     pub(crate) fn new(config: &ControlConfig) -> Self {
         Self {
             http: Http::new(config.metrics_token.clone()),
-            scrapes: SortedMap::new(),
+            scrapes: BTreeMap::new(),
             metrics: None,
             denials: DenialLog::default(),
             lag_ns: 0,
@@ -115,7 +115,7 @@ impl Pages {
         }
 
         let wall = env.wall();
-        let mut pages = SortedMap::new();
+        let mut pages = BTreeMap::new();
         for (conn, Scrape { is_summed, .. }) in std::mem::take(&mut self.scrapes) {
             let (code, text) =
                 pages.entry(is_summed).or_insert_with(|| self.metrics_page(sources, now, wall, is_summed));

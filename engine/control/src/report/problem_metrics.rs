@@ -1,9 +1,9 @@
 //! The list of problems for Prometheus. Every node shows all of it.
 
-use collections::{SortedMap, SortedSet};
 use meta::backup::coverage::BackupSummary;
 use meta::problems::{Assessment, Problem, ProblemKind, Scope, Severity};
 use prometheus::proto::{Metric, MetricFamily, MetricType};
+use std::collections::{BTreeMap, BTreeSet};
 use support_metrics::family::{family, gauge, label};
 
 /// The subjects that are named for each kind. The count has all.
@@ -12,11 +12,11 @@ const NAMED_MAX: usize = 100;
 #[derive(Default)]
 struct KindSummary<'a> {
     count: usize,
-    subjects: SortedSet<(&'a str, Severity)>,
+    subjects: BTreeSet<(&'a str, Severity)>,
 }
 
 /// Two gauges: one counts the problems of each kind, and the other names their subjects.
-fn counts_and_subjects(summaries: &SortedMap<ProblemKind, KindSummary>) -> [MetricFamily; 2] {
+fn counts_and_subjects(summaries: &BTreeMap<ProblemKind, KindSummary>) -> [MetricFamily; 2] {
     let mut counts = Vec::new();
     let mut subjects = Vec::new();
     for kind in ProblemKind::ALL {
@@ -46,7 +46,7 @@ fn gauges(name: &str, help: &str, metrics: Vec<Metric>) -> MetricFamily {
 }
 
 pub(crate) fn families(assessment: &Assessment, is_leader: bool) -> Vec<MetricFamily> {
-    let mut summaries: SortedMap<ProblemKind, KindSummary> = SortedMap::new();
+    let mut summaries: BTreeMap<ProblemKind, KindSummary> = BTreeMap::new();
     for Problem { kind, severity, subject, .. } in &assessment.problems {
         let summary = summaries.entry(*kind).or_default();
         summary.count += 1;

@@ -5,10 +5,10 @@
 
 use super::Backup;
 use super::merge::{Merged, record_json};
-use collections::{SortedMap, SortedSet};
 use placement::late::{LateCopies, late_key, parse_late_key};
 use placement::restored::Doubt;
 use placement::{PgRecord, key};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::PoolId;
 
 /// The key in a catalogue that lists the pools whose absences found no room. No release restores a key with its prefix.
@@ -16,7 +16,7 @@ const OMITTED: &str = "/held/omitted-absences";
 
 impl Backup {
     /// The keys of late copies that change if the absentees of all PG records are added.
-    pub fn absences(&self) -> SortedMap<String, String> {
+    pub fn absences(&self) -> BTreeMap<String, String> {
         let with_absentees = |name: &str| {
             let record = self.get::<PgRecord>(name).filter(|record| !record.absentees.is_empty())?;
             let key = late_key(key::parse_pg(name)?);
@@ -31,8 +31,8 @@ impl Backup {
     }
 
     /// Notes that these `absences` are left out, so that a restore lists the images of their pools as doubtful.
-    pub fn note_omitted(&mut self, absences: &SortedMap<String, String>) {
-        let pools: SortedSet<PoolId> =
+    pub fn note_omitted(&mut self, absences: &BTreeMap<String, String>) {
+        let pools: BTreeSet<PoolId> =
             absences.keys().filter_map(|key| Some(parse_late_key(key)?.pool)).collect();
         self.keys.insert(OMITTED.into(), record_json(&pools));
     }
@@ -42,7 +42,7 @@ impl Backup {
 pub(super) fn add_absences(merged: &mut Merged, newest: &Backup) {
     merged.keys.extend(newest.absences());
 
-    let omitted: SortedSet<PoolId> = newest.get(OMITTED).unwrap_or_default();
+    let omitted: BTreeSet<PoolId> = newest.get(OMITTED).unwrap_or_default();
     for image in merged.images.iter().filter(|image| image.damaged.is_none()) {
         if omitted.contains(&image.pool) || image.names_pool.is_some_and(|pool| omitted.contains(&pool)) {
             merged.doubts.entry(image.id).or_insert(Doubt::OlderRecords);

@@ -1,13 +1,13 @@
 //! The durable metadata as it was once: what a file or a disk's catalogue holds.
 
 use crate::restored::copies::MetaCopy;
-use collections::SortedMap;
 use consensus::{GROUP_KEY, Group};
 use placement::access::SECRETS;
 use placement::restored::{Age, CopyGaps, Known, RESTORED, Restored, Stamp};
 use placement::skips::{SKIPS, Skips};
 use placement::{Cluster, Image, NextId, key, layers};
 use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
 use wire::control::KeyValue;
 use wire::{ClusterId, ImageId, PoolId, Revision};
 
@@ -40,7 +40,7 @@ pub struct Backup {
     /// Images that did not fit, the newest ones.
     pub left_out: u64,
     /// Keys and their JSON values.
-    pub keys: SortedMap<String, String>,
+    pub keys: BTreeMap<String, String>,
 }
 
 impl Backup {
@@ -59,14 +59,14 @@ impl Backup {
         Self::of_keys(keys, revision, at_ms)
     }
 
-    pub(super) fn of_keys(keys: SortedMap<String, String>, revision: Revision, at_ms: u64) -> Option<Self> {
+    pub(super) fn of_keys(keys: BTreeMap<String, String>, revision: Revision, at_ms: u64) -> Option<Self> {
         let cluster: Cluster = serde_json::from_str(keys.get(key::CLUSTER)?).ok()?;
         let group = keys.get(GROUP_KEY).and_then(|value| Group::parse(value));
         Some(Self { cluster: cluster.id, group, revision, at_ms, left_out: 0, keys })
     }
 
     /// What a rebuild needs of it, and apart from that its `absences`.
-    pub fn into_catalogue(mut self) -> (Self, SortedMap<String, String>) {
+    pub fn into_catalogue(mut self) -> (Self, BTreeMap<String, String>) {
         let absences = self.absences();
         // They tell an image whose record was destroyed by hand from one that was removed and erased.
         let names = self.names_without_record();
@@ -100,7 +100,7 @@ impl Backup {
     }
 
     /// The keys of names whose image has no readable record. Such an image was not removed, and its data is kept.
-    pub fn names_without_record(&self) -> SortedMap<ImageId, String> {
+    pub fn names_without_record(&self) -> BTreeMap<ImageId, String> {
         let named =
             self.below(key::IMAGE_NAMES).filter_map(|(key, id)| Some((id.parse().ok()?, key.clone())));
         named.filter(|(id, _)| self.get::<Image>(&key::image(*id)).is_none()).collect()

@@ -13,11 +13,10 @@ use super::restore::{NOT_TAKEN, combine, far_above, is_below};
 use crate::date::date;
 use crate::observe::mirror::Mirror;
 use crate::view::View;
-use collections::SortedMap;
 use consensus::Group;
 use placement::restored::{Age, HELD, Known, RESTORED, Restored, Source};
 use placement::{DiskRecord, NextId, key};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use wire::access::{Clients, Policy};
 use wire::control::{Compare, MetaRequest, Write};
@@ -179,7 +178,7 @@ impl Catalogue {
 
 /// The nodes that are up have written their own records since. Of their disks a catalogue can add only their traits, and that
 /// one was retired.
-fn keep_registered(view: &View, now: &Backup, keys: &mut SortedMap<String, String>) {
+fn keep_registered(view: &View, now: &Backup, keys: &mut BTreeMap<String, String>) {
     for node in view.live().keys() {
         let own = key::node(*node);
         keys.extend(now.keys.get(&own).map(|value| (own, value.clone())));

@@ -14,10 +14,10 @@
 use crate::observe::mirror::Mirror;
 use crate::thresholds::Thresholds;
 use crate::view::{View, ViewChange};
-use collections::SortedSet;
 use placement::access::SECRETS;
 use placement::key::{PGS, SCRUBS};
 use reactor::Mono;
+use std::collections::BTreeSet;
 use wire::control::{Change, KeyValue};
 use wire::{PgId, Revision};
 
@@ -89,12 +89,12 @@ pub struct MetaCopier {
     /// Whether the receiver has a copy that `changed` leads on from.
     has_base: bool,
     scan: Option<Scan>,
-    changed: SortedSet<String>,
+    changed: BTreeSet<String>,
     /// The size of the last base, and of the changes since.
     base_bytes: usize,
     change_bytes: usize,
     /// The PGs whose records have absentees.
-    with_absentees: SortedSet<PgId>,
+    with_absentees: BTreeSet<PgId>,
 }
 
 impl MetaCopier {
@@ -263,7 +263,7 @@ mod tests {
 
     use super::*;
     use crate::restored::{Journal, JournalBuilder};
-    use collections::SortedMap;
+    use std::collections::BTreeMap;
     use wire::{BLOCK_BYTES, PoolId};
 
     const STEP_BYTES: usize = Thresholds::DEFAULT.step_bytes;
@@ -309,7 +309,7 @@ mod tests {
             let journal = self.builder.push(&part, 7)?;
 
             let durable = self.mirror.range("/").filter(|item| item.lease.is_none());
-            let expected = SortedMap::from_iter(durable.map(|item| (item.key.clone(), item.value.clone())));
+            let expected = BTreeMap::from_iter(durable.map(|item| (item.key.clone(), item.value.clone())));
             let found = journal.unpack(|_| true).unwrap();
             assert!(found.keys == expected && found.revision == self.mirror.revision(), "{:?}", self.kinds);
             Some(journal)

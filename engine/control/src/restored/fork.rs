@@ -3,11 +3,11 @@
 //! The two issue different numbers, so each difference but one of size shows which of them has made it.
 
 use super::Backup;
-use collections::SortedMap;
 use placement::layers::{LAYERS, Layers, SNAPSHOTS, Snapshot, key_of};
 use placement::restored::Doubt;
 use placement::skips::{Forgotten, Skip, Skips};
 use placement::{Image, ImageState, key};
+use std::collections::BTreeMap;
 use wire::{ImageId, Layer};
 
 /// The skip at which `present` has left the history of `other`, if it has.
@@ -19,9 +19,9 @@ fn fork_point<'a>(skips: &'a Skips, present: &Backup, other: &Backup) -> Option<
 }
 
 /// What `present` has forgotten of the changes in `other`. That is nothing if `other` is merely older.
-pub(crate) fn forgotten_changes(present: &Backup, other: &Backup) -> SortedMap<ImageId, Forgotten> {
+pub(crate) fn forgotten_changes(present: &Backup, other: &Backup) -> BTreeMap<ImageId, Forgotten> {
     let skips = present.skips();
-    let mut found = SortedMap::new();
+    let mut found = BTreeMap::new();
     if skips.open.is_empty() {
         return found;
     }

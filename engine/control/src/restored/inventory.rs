@@ -3,11 +3,11 @@
 use super::{Backlog, Catalogue};
 use crate::periods::{CORE_RESEND_MS, INVENTORY_POLL_MS};
 use crate::view::View;
-use collections::SortedMap;
 use engine::msg::SliceInventory;
 use placement::restored::{DOUBTS_MAX, Held, HeldImage, HeldShards, PgSet, Restored};
 use placement::{Image, key};
 use reactor::{Mono, Retry};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use wire::shard::{Code, Position};
 use wire::{ImageId, Layer, NodeId, OBJECT_BYTES, PoolId, SliceId};
@@ -17,11 +17,11 @@ pub(super) const IMAGES_MAX: usize = 1_000;
 
 #[derive(Default)]
 pub struct Inventories {
-    counted: SortedMap<SliceId, SliceInventory>,
+    counted: BTreeMap<SliceId, SliceInventory>,
     /// When each count was requested that has not arrived yet.
-    requested: SortedMap<SliceId, Mono>,
+    requested: BTreeMap<SliceId, Mono>,
     /// The pools that the counts are for, with their numbers of placement groups.
-    pools: SortedMap<PoolId, u32>,
+    pools: BTreeMap<PoolId, u32>,
     /// The newest catalogue on the node's disks.
     catalogue: Option<Arc<Catalogue>>,
     pub(crate) backlog: Backlog,
@@ -50,7 +50,7 @@ impl Inventories {
         self.catalogue = Some(Catalogue::newer(self.catalogue.take(), offered));
     }
 
-    pub(crate) fn counted(&self) -> &SortedMap<SliceId, SliceInventory> {
+    pub(crate) fn counted(&self) -> &BTreeMap<SliceId, SliceInventory> {
         &self.counted
     }
 
@@ -59,7 +59,7 @@ impl Inventories {
     }
 
     /// All slices are counted again if the pools have changed.
-    pub(crate) fn set_pools(&mut self, pools: &SortedMap<PoolId, u32>) {
+    pub(crate) fn set_pools(&mut self, pools: &BTreeMap<PoolId, u32>) {
         if *pools != self.pools {
             self.pools.clone_from(pools);
             self.counted.clear();
@@ -115,9 +115,8 @@ fn unexplained(
 ) -> Option<HeldImage> {
     let id = image.base();
     let layer = image.layer();
-    let end_of = |counts: &SortedMap<_, u64>| {
-        counts.get(&(pool, image)).map_or(0, |count| count * OBJECT_BYTES as u64)
-    };
+    let end_of =
+        |counts: &BTreeMap<_, u64>| counts.get(&(pool, image)).map_or(0, |count| count * OBJECT_BYTES as u64);
     let Some((end, top)) = recorded(view, id) else {
         return (id >= restored.known_below.image || view.skips().has_image(id)).then(|| HeldImage {
             pool,
@@ -140,7 +139,7 @@ fn unexplained(
 
 /// What a slice holds of a coded pool. Shards of another position than most have are left from an earlier time.
 fn shards(inventory: &SliceInventory, pool: PoolId, code: Code) -> HeldShards {
-    let mut pgs: SortedMap<Position, PgSet> = SortedMap::new();
+    let mut pgs: BTreeMap<Position, PgSet> = BTreeMap::new();
     for (pg, counts) in inventory.shards.iter().filter(|(pg, _)| pg.pool == pool) {
         if let Some((position, _)) = (0..code.width()).zip(counts).max_by_key(|(_, count)| **count) {
             pgs.entry(Position(position)).or_default().0.insert(pg.index);

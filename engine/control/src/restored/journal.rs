@@ -18,9 +18,9 @@
 
 use super::Backup;
 use crate::restored::copies::{CopyPart, PartKind};
-use collections::SortedMap;
 use consensus::{GROUP_KEY, Group};
 use placement::layers::SNAPSHOT_NAMES;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use wire::control::Change;
 use wire::layout::Field;
@@ -129,7 +129,7 @@ impl Journal {
 
     /// Its state, with only the keys that are wanted.
     pub fn unpack(&self, is_wanted: impl Fn(&str) -> bool) -> Option<Backup> {
-        let mut keys = SortedMap::new();
+        let mut keys = BTreeMap::new();
         self.replay(|key, value| match value {
             _ if !is_wanted(key) => {}
             Some(value) => drop(keys.insert(key.to_owned(), value.to_owned())),

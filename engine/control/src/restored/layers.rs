@@ -5,12 +5,12 @@
 
 use super::merge::record_json;
 use super::{Backup, LEFT_OUT, OmittedRecords};
-use collections::{SortedMap, SortedSet};
 use placement::access::{KEYS, KeyRecord};
 use placement::layers::{self, ImageOptions, Layers, Snapshot, key_of};
 use placement::quotas::Ownership;
 use placement::tenants::mark_of;
 use placement::{Image, Pool, key};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, Layer};
 
 /// Layers in one key of restored metadata, whose values are bounded.
@@ -24,10 +24,10 @@ fn key_of_spare((image, layer): Spare) -> String {
 }
 
 /// The records that a state lacks although they were not removed. Snapshots whose records cannot be read are among them.
-pub(super) fn left_out(backup: &Backup) -> SortedSet<Spare> {
+pub(super) fn left_out(backup: &Backup) -> BTreeSet<Spare> {
     let unreadable = backup.below(layers::SNAPSHOTS).filter(|(key, _)| backup.get::<Snapshot>(key).is_none());
     let unreadable = unreadable.filter_map(|(key, _)| layers::parse_snapshot_key(key));
-    let mut all: SortedSet<Spare> = unreadable.map(|(image, layer)| (image, Some(layer))).collect();
+    let mut all: BTreeSet<Spare> = unreadable.map(|(image, layer)| (image, Some(layer))).collect();
     for OmittedRecords { image, snapshots, options } in backup.all(LEFT_OUT) {
         all.extend(options.then_some((image, None)));
         all.extend(snapshots.into_iter().scan(0, |layer: &mut u32, step| {
@@ -39,14 +39,14 @@ pub(super) fn left_out(backup: &Backup) -> SortedSet<Spare> {
 }
 
 /// Notes in `keys` what they still lack of the records that `source` lacks.
-pub(super) fn carry_over(source: &Backup, keys: &mut SortedMap<String, String>) -> Vec<OmittedRecords> {
+pub(super) fn carry_over(source: &Backup, keys: &mut BTreeMap<String, String>) -> Vec<OmittedRecords> {
     let mut missing = left_out(source);
     missing.retain(|spare| !keys.contains_key(&key_of_spare(*spare)));
     write_left_out(missing, keys)
 }
 
-fn write_left_out(missing: SortedSet<Spare>, keys: &mut SortedMap<String, String>) -> Vec<OmittedRecords> {
-    let mut pages: SortedMap<String, (OmittedRecords, u32)> = SortedMap::new();
+fn write_left_out(missing: BTreeSet<Spare>, keys: &mut BTreeMap<String, String>) -> Vec<OmittedRecords> {
+    let mut pages: BTreeMap<String, (OmittedRecords, u32)> = BTreeMap::new();
     for (image, layer) in missing {
         let key = format!("{}/{}", key_of(LEFT_OUT, image), layer.unwrap_or_default().0 / PAGE_LAYERS);
         let (page, last) =
@@ -61,7 +61,7 @@ fn write_left_out(missing: SortedSet<Spare>, keys: &mut SortedMap<String, String
 /// The records that may be left out, the most valuable first.
 pub fn spares(backup: &Backup) -> Vec<Spare> {
     let records: Vec<Layers> = backup.all(layers::LAYERS);
-    let parents: SortedSet<_> = records
+    let parents: BTreeSet<_> = records
         .iter()
         .filter_map(|record| record.parent)
         .map(|parent| (parent.image, parent.layer))
@@ -106,8 +106,8 @@ fn interleave_tenants(backup: &Backup, spares: impl Iterator<Item = Spare>) -> V
         Some(owners.map(|(index, _)| index).collect())
     };
 
-    let mut owners_by_image = SortedMap::new();
-    let mut bytes_by_owners: SortedMap<Vec<usize>, usize> = SortedMap::new();
+    let mut owners_by_image = BTreeMap::new();
+    let mut bytes_by_owners: BTreeMap<Vec<usize>, usize> = BTreeMap::new();
     let mut ranked = Vec::new();
     for spare @ (image, _) in spares {
         let owners = owners_by_image.entry(image).or_insert_with(|| owners_of(image).unwrap_or_default());

@@ -9,11 +9,11 @@ use super::OmittedRecords;
 use super::fork::{forgotten_changes, is_unissued};
 use super::layers::{Spare, carry_over, left_out};
 use super::{Backup, LEFT_OUT};
-use collections::{SortedMap, SortedSet};
 pub(crate) use meta::restored::record_json;
 use placement::layers::{self, ImageOptions, Layers, Lineage, Snapshot, Stage, key_of};
 use placement::restored::{Damage, Doubt, Known};
 use placement::{Image, ImageState, Pool, files, key};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, Layer};
 
 /// The keys that `merge` makes.
@@ -33,11 +33,11 @@ pub(super) const MERGED: [&str; 10] = [
 /// The merged keys, and a summary of them.
 #[derive(Default)]
 pub(super) struct Merged {
-    pub keys: SortedMap<String, String>,
+    pub keys: BTreeMap<String, String>,
     pub pools: Vec<Pool>,
     pub images: Vec<Image>,
     pub left_out: Vec<OmittedRecords>,
-    pub doubts: SortedMap<ImageId, Doubt>,
+    pub doubts: BTreeMap<ImageId, Doubt>,
 }
 
 /// The names for a pool or image that has none, or whose name is taken: `recovered-7`, `recovered-7-2`…
@@ -49,7 +49,7 @@ pub(super) fn spare_names(number: u64) -> impl Iterator<Item = String> {
 }
 
 /// Takes this name, or a spare one. A file system or a store stays one.
-fn claim(taken: &mut SortedSet<String>, name: &mut String, number: u64) {
+fn claim(taken: &mut BTreeSet<String>, name: &mut String, number: u64) {
     let prefix = files::Kind::of(name).map_or("", files::Kind::prefix);
     let spares = spare_names(number).map(|spare| format!("{prefix}{spare}"));
     let free = std::iter::once(name.clone()).chain(spares).find(|name| !taken.contains(name));
@@ -62,15 +62,15 @@ fn claim(taken: &mut SortedSet<String>, name: &mut String, number: u64) {
 struct ImageRecords {
     image: Option<Image>,
     layers: Option<Layers>,
-    snapshots: SortedMap<Layer, Snapshot>,
+    snapshots: BTreeMap<Layer, Snapshot>,
     options: Option<ImageOptions>,
     flattening: Option<u64>,
     doubt: Option<Doubt>,
 }
 
 impl ImageRecords {
-    fn read(backup: &Backup) -> SortedMap<ImageId, Self> {
-        let mut all: SortedMap<ImageId, Self> = SortedMap::new();
+    fn read(backup: &Backup) -> BTreeMap<ImageId, Self> {
+        let mut all: BTreeMap<ImageId, Self> = BTreeMap::new();
         for image in backup.all::<Image>(key::IMAGES) {
             let own = all.entry(image.id).or_default();
             own.flattening = backup.get(&key_of(layers::FLATTENING, image.id));
@@ -106,7 +106,7 @@ impl ImageRecords {
     }
 
     /// Adds from an older state what was left out or destroyed by hand.
-    fn complete(&mut self, id: ImageId, older: &Self, missing: &SortedSet<Spare>) {
+    fn complete(&mut self, id: ImageId, older: &Self, missing: &BTreeSet<Spare>) {
         if self.layers.is_none()
             && older.layers.is_some()
             && (self.image.is_some() || !self.snapshots.is_empty())
@@ -121,7 +121,7 @@ impl ImageRecords {
         // Any other snapshot that only the older state has was removed, and its blocks may be gone.
         let left_out = older.snapshots.iter().filter(|(layer, _)| missing.contains(&(id, Some(**layer))));
         let visible = self.snapshots.values().filter(|snapshot| !snapshot.hidden);
-        let mut taken: SortedSet<String> = visible.map(|snapshot| snapshot.name.clone()).collect();
+        let mut taken: BTreeSet<String> = visible.map(|snapshot| snapshot.name.clone()).collect();
         for (layer, mut snapshot) in left_out.map(|(layer, snapshot)| (*layer, snapshot.clone())) {
             claim(&mut taken, &mut snapshot.name, layer.0.into());
             self.snapshots.insert(layer, snapshot);
@@ -144,7 +144,7 @@ impl ImageRecords {
         let Some(record) = &self.layers else { return };
 
         let visible = self.snapshots.values().filter(|snapshot| !snapshot.hidden);
-        let mut taken: SortedSet<String> = visible.map(|snapshot| snapshot.name.clone()).collect();
+        let mut taken: BTreeSet<String> = visible.map(|snapshot| snapshot.name.clone()).collect();
         for (layer, mut snapshot) in forgotten.snapshots.clone() {
             let is_missing = is_unissued(record, layer) && !self.snapshots.contains_key(&layer);
             if is_missing && snapshot.lineage.gaps == record.head.gaps {
@@ -271,7 +271,7 @@ fn pools(newer: &Backup, older: Option<&Backup>, wanted: Known) -> Vec<Pool> {
             !horizon.has_pool(pool.id) && spare_names(pool.id.0.into()).take(1).any(|name| name == pool.name)
         };
         all.retain(|pool| !is_guess(pool) || older.get::<Pool>(&key::pool(pool.id)).is_none());
-        let present = SortedSet::from_iter(all.iter().map(|pool| pool.id));
+        let present = BTreeSet::from_iter(all.iter().map(|pool| pool.id));
         let created_apart = unknown_from(newer, older);
         let stays = |pool: &Pool| {
             pool.id < wanted.pool
@@ -287,7 +287,7 @@ fn pools(newer: &Backup, older: Option<&Backup>, wanted: Known) -> Vec<Pool> {
         );
     }
 
-    let mut taken = SortedSet::new();
+    let mut taken = BTreeSet::new();
     for pool in &mut all {
         claim(&mut taken, &mut pool.name, pool.id.0.into());
     }
@@ -296,7 +296,7 @@ fn pools(newer: &Backup, older: Option<&Backup>, wanted: Known) -> Vec<Pool> {
 }
 
 /// Adds to `all`, the records of `newer`, what `older` has to add.
-fn add_older(all: &mut SortedMap<ImageId, ImageRecords>, newer: &Backup, older: &Backup, wanted: Known) {
+fn add_older(all: &mut BTreeMap<ImageId, ImageRecords>, newer: &Backup, older: &Backup, wanted: Known) {
     let horizon = newer.horizon();
     let created_apart = unknown_from(newer, older);
     let missing = left_out(newer);
@@ -304,7 +304,7 @@ fn add_older(all: &mut SortedMap<ImageId, ImageRecords>, newer: &Backup, older: 
     let older_records = ImageRecords::read(older);
     let unknown = older_records.iter().filter(|(id, _)| !horizon.has_image(**id)).map(|(_, old)| old);
     let parents = all.values().chain(unknown).filter_map(|own| own.layers.as_ref()?.parent);
-    let parents: SortedSet<(ImageId, Layer)> = parents.map(|parent| (parent.image, parent.layer)).collect();
+    let parents: BTreeSet<(ImageId, Layer)> = parents.map(|parent| (parent.image, parent.layer)).collect();
 
     for (id, old) in older_records.clone() {
         let own = all.entry(id).or_default();
@@ -347,13 +347,13 @@ pub(super) fn merge(newer: &Backup, older: Option<&Backup>, wanted: Known) -> Me
     }
 
     let mut all = ImageRecords::read(newer);
-    let recorded: SortedSet<ImageId> =
+    let recorded: BTreeSet<ImageId> =
         all.iter().filter(|(_, own)| own.image.is_some()).map(|(id, _)| *id).collect();
     if let Some(older) = older {
         add_older(&mut all, newer, older, wanted);
     }
 
-    let mut taken = SortedSet::new();
+    let mut taken = BTreeSet::new();
     for (id, name_key) in newer.names_without_record() {
         let name = name_key.trim_start_matches(key::IMAGE_NAMES).to_owned();
         match all.get_mut(&id).and_then(|own| own.image.as_mut()) {
@@ -373,7 +373,7 @@ pub(super) fn merge(newer: &Backup, older: Option<&Backup>, wanted: Known) -> Me
     }
 
     // A parent has a lower number than its clones.
-    let mut readable = SortedSet::new();
+    let mut readable = BTreeSet::new();
     for (id, mut own) in all {
         own.raise_head();
         let parent = own.layers.as_ref().and_then(|record| record.parent);

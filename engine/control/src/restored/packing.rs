@@ -5,12 +5,12 @@
 //! snapshots are left out, then labels, then the newest images; the journal and the files in the node's directory have all of them.
 
 use super::{Backup, Journal, LEFT_OUT, spares, without};
-use collections::{SortedMap, SortedSet};
 use consensus::GROUP_KEY;
 use engine_store::CATALOG_BYTES_MAX;
 use meta::rights::image_of_key;
 use placement::restored::CopyGaps;
 use placement::{key, layers};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use wire::ImageId;
 
@@ -65,8 +65,8 @@ pub(crate) fn first_images(journal: &Journal) -> Option<Backup> {
     let image_in = |name: &str| image_of_key(name).or_else(|| image_of(name));
 
     // A record that has changed counts several times.
-    let mut bytes: SortedMap<ImageId, usize> = SortedMap::new();
-    let mut images = SortedSet::new();
+    let mut bytes: BTreeMap<ImageId, usize> = BTreeMap::new();
+    let mut images = BTreeSet::new();
     journal.replay(|name, value| {
         let Some(image) = image_in(name).filter(|_| is_needed(name)) else { return };
         *bytes.entry(image).or_default() += name.len() + value.map_or(0, str::len);
@@ -293,7 +293,7 @@ pub(crate) mod tests {
         }
 
         let disks = unpack(&pack(&backup));
-        let state = restore(GroupId(5), None, disks.as_ref(), &SortedSet::new(), String::new(), 7).unwrap();
+        let state = restore(GroupId(5), None, disks.as_ref(), &BTreeSet::new(), String::new(), 7).unwrap();
         Backup { keys: state.keys.into_iter().collect(), ..backup }
     }
 
@@ -339,7 +339,7 @@ pub(crate) mod tests {
 
     /// The restored state, the layers of its snapshots, and the warning.
     fn restored(base: &Backup, newer: Option<&Backup>) -> (Backup, Vec<u32>, Option<String>) {
-        let outcome = restore(GroupId(5), Some(base), newer, &SortedSet::new(), String::new(), 7).unwrap();
+        let outcome = restore(GroupId(5), Some(base), newer, &BTreeSet::new(), String::new(), 7).unwrap();
         let state =
             Backup { revision: outcome.revision, keys: outcome.keys.into_iter().collect(), ..base.clone() };
         let found: Vec<u32> = state
@@ -347,7 +347,7 @@ pub(crate) mod tests {
             .iter()
             .map(|snapshot| snapshot.lineage.layer.0)
             .collect();
-        assert!(SortedSet::<u32>::from_iter(state.all(layers::SNAPSHOT_NAMES)).iter().eq(&found));
+        assert!(BTreeSet::<u32>::from_iter(state.all(layers::SNAPSHOT_NAMES)).iter().eq(&found));
         assert_eq!(state.all::<Layers>(layers::LAYERS)[0].snapshots as usize, found.len());
         (state, found, OmittedRecords::warning(&outcome.left_out))
     }

@@ -5,7 +5,6 @@
 use super::absences::add_absences;
 use super::merge::{MERGED, Merged, merge, record_json};
 use super::{Backup, OmittedRecords};
-use collections::SortedSet;
 use consensus::{GROUP_KEY, Group, VOTERS_KEY};
 use meta::txn::access::strictest;
 use meta::txn::disks::LOSSES;
@@ -14,6 +13,7 @@ use placement::access::{self, ACCESS};
 use placement::losses::{KnownLosses, LOSS_INDEX, VOLUME_LOSSES};
 use placement::restored::{HELD, Known, RESTORED, Restored, Source};
 use placement::{Image, NextId, Node, Pool, key, trouble};
+use std::collections::BTreeSet;
 use wire::access::{Clients, Policy};
 use wire::{GroupId, ImageId, PoolId, Revision};
 
@@ -166,7 +166,7 @@ pub fn restore(
     identity: GroupId,
     file: Option<&Backup>,
     disks: Option<&Backup>,
-    disk_groups: &SortedSet<GroupId>,
+    disk_groups: &BTreeSet<GroupId>,
     from: String,
     at_ms: u64,
 ) -> Option<RestoredState> {
@@ -203,7 +203,7 @@ pub fn restore(
 }
 
 fn predecessors<'a>(
-    disk_groups: &SortedSet<GroupId>,
+    disk_groups: &BTreeSet<GroupId>,
     sources: impl Iterator<Item = &'a Backup>,
 ) -> Vec<GroupId> {
     let mut succeeds: Vec<GroupId> = disk_groups.iter().copied().collect();
@@ -211,7 +211,7 @@ fn predecessors<'a>(
         succeeds.extend(std::iter::once(group.identity).chain(group.succeeds.iter().copied()));
     }
 
-    let mut seen = SortedSet::new();
+    let mut seen = BTreeSet::new();
     succeeds.retain(|group| seen.insert(*group));
     succeeds.truncate(SUCCEEDS_MAX);
     succeeds

@@ -5,12 +5,12 @@ use super::merge::spare_names;
 use super::{codeless_pools, unheard};
 use crate::records::put;
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use placement::layers::{LAYERS, Layers, key_of};
 use placement::restored::{Damage, Doubt, Held, HeldImage, RESTORED, Restored};
 use placement::{FailureDomain, Image, ImagePools, NextId, Pool, key};
 use reactor::invariant::OrBug;
 use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Compare, KeyValue, MetaRequest, Write};
 use wire::{Epoch, ImageId, Layer, NodeId, PoolId, Revision};
 
@@ -74,7 +74,7 @@ struct Settlement<F> {
 
 impl<'m, F: Fn(&str) -> Option<&'m KeyValue>> Settlement<F> {
     fn recover_pools(&mut self, view: &View) -> Option<()> {
-        let reported: SortedSet<PoolId> =
+        let reported: BTreeSet<PoolId> =
             view.holdings().all().flat_map(|(_, held)| &held.pools).copied().collect();
         for pool in reported.into_iter().filter(|pool| !view.pools().contains_key(pool)) {
             self.recover_pool(view, pool)?;
@@ -88,8 +88,8 @@ impl<'m, F: Fn(&str) -> Option<&'m KeyValue>> Settlement<F> {
 
     fn recover_images(&mut self, view: &View) -> Option<()> {
         let lists = || view.holdings().all().map(|(_, held)| &held.images);
-        let mut images: SortedMap<ImageId, HeldImage> = SortedMap::new();
-        let mut ends: SortedMap<ImageId, Vec<(PoolId, u64)>> = SortedMap::new();
+        let mut images: BTreeMap<ImageId, HeldImage> = BTreeMap::new();
+        let mut ends: BTreeMap<ImageId, Vec<(PoolId, u64)>> = BTreeMap::new();
         for image in lists().flatten() {
             let known = images.entry(image.image.base()).or_insert(*image);
             known.bytes = known.bytes.max(image.bytes);
@@ -99,7 +99,7 @@ impl<'m, F: Fn(&str) -> Option<&'m KeyValue>> Settlement<F> {
 
         // While a list is cut off among the base layers, an image that seems to have none may yet have one.
         let is_base = |shown: &&HeldImage| shown.image.layer() == Layer::BASE;
-        let with_base: SortedSet<ImageId> =
+        let with_base: BTreeSet<ImageId> =
             lists().flatten().filter(is_base).map(|shown| shown.image).collect();
         let has_more_bases =
             lists().any(|list| list.len() >= IMAGES_MAX && list.last().as_ref().is_some_and(is_base));
@@ -134,7 +134,7 @@ impl<'m, F: Fn(&str) -> Option<&'m KeyValue>> Settlement<F> {
         self.restored.begin_above = Some(Epoch(highest + EPOCH_GAP));
         self.restored.without.retain(|slice| view.holdings().of(*slice).is_none());
 
-        let forked: SortedSet<ImageId> =
+        let forked: BTreeSet<ImageId> =
             view.holdings().all().flat_map(|(_, held)| &held.forked).copied().collect();
         self.restored.add_doubts(forked.into_iter().map(|image| (image, Doubt::Forked)));
     }
@@ -166,7 +166,7 @@ impl<'m, F: Fn(&str) -> Option<&'m KeyValue>> Settlement<F> {
     /// A pool of which only objects are left. How many copies it had follows from who holds some.
     fn recover_pool(&mut self, view: &View, id: PoolId) -> Option<()> {
         let holders = view.holdings().all().filter(|(_, held)| held.pools.contains(&id));
-        let nodes: SortedSet<NodeId> = holders.map(|(_, held)| held.node).collect();
+        let nodes: BTreeSet<NodeId> = holders.map(|(_, held)| held.node).collect();
         let copies = nodes.len().clamp(1, RECOVERED_COPIES_MAX) as u8;
         let name = self.free_name(u64::from(id.0), key::pool_name)?;
         let pool = Pool {
@@ -209,7 +209,7 @@ impl<'m, F: Fn(&str) -> Option<&'m KeyValue>> Settlement<F> {
         &mut self,
         shown: &HeldImage,
         pools: ImagePools,
-        with_base: &SortedSet<ImageId>,
+        with_base: &BTreeSet<ImageId>,
     ) -> Option<()> {
         let id = shown.image.base();
         if let Some(item) = (self.read)(&key::image(id)) {

@@ -6,14 +6,13 @@ use super::text::tests::sample;
 use super::*;
 use crate::observe::mirror::Mirror;
 use crate::view::View;
-use collections::SortedMap;
-use collections::SortedSet;
 use consensus::{GROUP_KEY, Group};
 use engine::msg::SliceInventory;
 use placement::layers::{self, ImageOptions, Layers, Snapshot, key_of};
 use placement::restored::{Doubt, Known, RESTORED, held_key};
 use placement::{Image, ImageState, NextId, key};
 use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Change, KeyValue, MetaReply, MetaRequest, Write};
 use wire::{Epoch, GroupId, ImageId, Layer, OBJECT_BYTES, PgId, SliceId};
 use wire::{NodeId, PoolId, Revision};
@@ -157,8 +156,8 @@ impl Backup {
 
 fn after_restore(group: u128, file: Option<&Backup>, disks: Option<&Backup>) -> Backup {
     let outcome =
-        restore(GroupId(group), file, disks, &SortedSet::from([GroupId(9)]), "test".into(), 7).unwrap();
-    let keys: SortedMap<String, String> = outcome.keys.into_iter().collect();
+        restore(GroupId(group), file, disks, &BTreeSet::from([GroupId(9)]), "test".into(), 7).unwrap();
+    let keys: BTreeMap<String, String> = outcome.keys.into_iter().collect();
     Backup { group: Group::parse(&keys[GROUP_KEY]), revision: outcome.revision, keys, ..sample() }
 }
 
@@ -167,9 +166,9 @@ fn inventory(all: &[(u64, u32, u64)]) -> SliceInventory {
     let entry = |(image, layer, objects): &(u64, u32, u64)| {
         ((POOL, ImageId(*image).in_layer(Layer(*layer))), *objects)
     };
-    let images: SortedMap<_, _> = all.iter().map(entry).collect();
+    let images: BTreeMap<_, _> = all.iter().map(entry).collect();
     SliceInventory {
-        pgs: [(POOL, SortedSet::from([0]))].into(),
+        pgs: [(POOL, BTreeSet::from([0]))].into(),
         data: images.clone(),
         images,
         ..SliceInventory::default()
@@ -419,7 +418,7 @@ fn only_data_written_since_the_record_makes_an_image_grow() {
     let (small, data) = (state(20, 2).image(1, "a", 2), inventory(&[(1, 0, 8)]));
     assert_eq!(size_with(&small, &data, Some(&small)), 8);
     assert_eq!(
-        size_with(&small, &SliceInventory { data: SortedMap::new(), ..data.clone() }, None),
+        size_with(&small, &SliceInventory { data: BTreeMap::new(), ..data.clone() }, None),
         2,
         "whiteouts"
     );
@@ -447,7 +446,7 @@ fn going_on_without_a_host_names_the_placement_groups_that_only_it_may_hold() {
     assert_eq!(now.restored().unwrap().without, [SliceId(2)].into());
 
     // It comes late. The placement group has no record, as it belongs on that very host.
-    now.begin(&SliceInventory { pgs: [(POOL, SortedSet::new())].into(), ..SliceInventory::default() }, None);
+    now.begin(&SliceInventory { pgs: [(POOL, BTreeSet::new())].into(), ..SliceInventory::default() }, None);
     let now = now.with(held_key(SliceId(2)), json!({"node": 2, "epoch": 0, "pgs": {}, "held_back": true}));
     assert_eq!(confirm(&now.view(), false), Err(ConfirmBlocker::Late("2 (h)".into())));
     assert!(confirm(&now.view(), true).is_ok_and(|step| step.is_some()));

@@ -9,13 +9,13 @@
 
 use super::Backup;
 use crate::date::date;
-use collections::SortedMap;
 use consensus::{GROUP_KEY, Group};
 use meta::restored::record_json;
 use placement::layers::{LAYERS, Layers};
 use placement::{Image, key};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use std::collections::BTreeMap;
 use thiserror::Error;
 use wire::{ClusterId, GroupId, Revision};
 
@@ -146,7 +146,7 @@ impl Backup {
         }
 
         let head: Head = serde_json::from_value(head).map_err(|_| BackupError::Line(1))?;
-        let mut keys = SortedMap::new();
+        let mut keys = BTreeMap::new();
         for (number, text) in body.lines().enumerate().skip(1) {
             let line: Line = serde_json::from_str(text).map_err(|_| BackupError::Line(number + 1))?;
             keys.insert(line.key, line.value.to_string());

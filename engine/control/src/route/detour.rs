@@ -16,10 +16,10 @@
 use crate::periods::{DETOUR_AFTER_MS, DETOUR_PROBATION, HEDGE_AFTER_MS, LEAD_PER_PROBE_MS};
 use crate::route::links::Link;
 use crate::units::NS_PER_MS;
-use collections::{SortedMap, SortedSet};
 use consensus::{DiskPace, MetaNode, Standing};
 use reactor::session::store_probe;
 use reactor::{Env, LoopStep, Mono, Probation};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::NodeId;
 use wire::control::{ControlMsg, MetaReply, MetaRequest};
 
@@ -48,7 +48,7 @@ struct WatchedRequest {
     request: MetaRequest,
     sent_at: Mono,
     hedging: Hedging,
-    asked: SortedSet<NodeId>,
+    asked: BTreeSet<NodeId>,
     answer: Option<HedgedAnswer>,
 }
 
@@ -56,9 +56,9 @@ struct WatchedRequest {
 pub(crate) struct Detour {
     /// For how long the loop has run.
     now: Mono,
-    watched: SortedMap<u64, WatchedRequest>,
+    watched: BTreeMap<u64, WatchedRequest>,
     /// The other voters that have yet to answer a probe.
-    probed: SortedSet<NodeId>,
+    probed: BTreeSet<NodeId>,
     is_active: bool,
     probe_sent_at: Option<Mono>,
     /// The node's own voter has answered its last probe in time. Only then does the probation run.
@@ -73,7 +73,7 @@ impl Detour {
             request: request.clone(),
             sent_at: self.now,
             hedging,
-            asked: SortedSet::new(),
+            asked: BTreeSet::new(),
             answer: None,
         };
         self.watched.insert(ticket, watched);

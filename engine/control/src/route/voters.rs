@@ -240,7 +240,7 @@ impl MetaRoute {
             all.extend(nodes.map(|node| Voter { node: node.id, addr: node.control }));
         }
 
-        let mut seen = collections::SortedSet::new();
+        let mut seen = std::collections::BTreeSet::new();
         all.retain(|voter| seen.insert(voter.node));
         let excluded = seen.into_iter().filter(|node| facts.view.connectivity.is_excluded(*node)).collect();
         UplinkCandidates { nodes: all, voting, excluded }

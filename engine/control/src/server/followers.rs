@@ -13,9 +13,9 @@ use super::visibility::Visibility;
 use super::{Server, Session};
 use crate::frames;
 use crate::periods::PAUSE_PER_FOLLOWER_NS;
-use collections::SortedMap;
 use placement::key::is_stats_part;
 use reactor::{ConnId, Env, Frame, Mono};
+use std::collections::BTreeMap;
 use wire::Revision;
 use wire::control::{Change, ControlMsg, Role};
 use wire::subscription::{ALL_KEYS, ASK_COMPRESSION, ASK_NO_PG_REPORTS, key_and_item};
@@ -115,7 +115,7 @@ impl Server {
 
     /// Queues for each follower what it has not been sent of the batch.
     pub(super) fn send_batch(&mut self, env: &mut dyn Env) {
-        let mut encoded = SortedMap::new();
+        let mut encoded = BTreeMap::new();
         let mut messages = Vec::new();
         for (conn, session) in &mut self.sessions {
             if let Some(index) = session.batched_from.take() {

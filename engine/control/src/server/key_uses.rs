@@ -3,10 +3,10 @@
 use crate::observe::mirror::Mirror;
 use crate::records::put;
 use crate::view::parse;
-use collections::SortedMap;
 use placement::access::{KEY_USE_EVERY_MS, KeyUse, key_of, use_of};
 use reactor::session::Accepted;
 use reactor::{Mono, WallMs};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use wire::access::Caller;
 use wire::control::{Compare, MetaRequest};
@@ -14,9 +14,9 @@ use wire::control::{Compare, MetaRequest};
 /// Both maps are by name, and as bounded as keys are.
 #[derive(Default)]
 pub(crate) struct KeyUses {
-    unrecorded: SortedMap<String, SocketAddr>,
+    unrecorded: BTreeMap<String, SocketAddr>,
     /// This node writes no record before then, whatever other nodes' clocks make of it.
-    quiet: SortedMap<String, Mono>,
+    quiet: BTreeMap<String, Mono>,
     prune_at: Mono,
 }
 

@@ -29,7 +29,6 @@ use crate::identity::NodeIdentity;
 use crate::observe::mirror::Mirror;
 use crate::periods::KEY_USES_MS;
 use crate::view::View;
-use collections::SortedMap;
 use key_uses::KeyUses;
 use rates::LoadReaders;
 use reactor::invariant::{OrBug, holds};
@@ -37,7 +36,7 @@ use reactor::session::{Accepted, Denials, Gate, HandshakeEvent};
 use reactor::{CloseReason, ConnId, Env, Frame, IoBuf, Mono, Net};
 use requests::{Call, CallReply};
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -127,11 +126,11 @@ pub struct ServerCounters {
 /// All such connections.
 #[derive(Default)]
 pub struct Server {
-    sessions: SortedMap<ConnId, Session>,
+    sessions: BTreeMap<ConnId, Session>,
     requests: usize,
     counters: ServerCounters,
     /// Connections with something to send.
-    pending: collections::SortedSet<ConnId>,
+    pending: std::collections::BTreeSet<ConnId>,
     batch: followers::ChangeBatch,
     /// The mirror has no reports on PGs, or will soon have none.
     pub(crate) lacks_pg_reports: bool,
@@ -142,11 +141,11 @@ pub struct Server {
     key_uses_at: Mono,
     pub(crate) wanted: wanted::WantedLeaders,
     readers: LoadReaders,
-    stall_reports: SortedMap<ConnId, stall_reports::AcceptedReport>,
+    stall_reports: BTreeMap<ConnId, stall_reports::AcceptedReport>,
     pub(crate) leases: shares::KeyLeases,
     growth: Vec<shares::PendingGrowth>,
     /// The requests that the store has, by number.
-    calls: SortedMap<u64, Call>,
+    calls: BTreeMap<u64, Call>,
     /// The requests that have yet to be submitted, with their numbers.
     submissions: Vec<(u64, MetaRequest)>,
     /// The replies that wait for the mirror to catch up.

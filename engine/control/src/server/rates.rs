@@ -6,7 +6,6 @@ use super::Server;
 use super::requests::{RequestContext, one_item};
 use super::visibility::sees;
 use crate::periods::CORE_RESEND_MS;
-use collections::{SortedMap, SortedSet};
 use engine::load::{CoreLoad, Counts, Load};
 use meta::rates::{self, IMAGES_REPORTED_MAX, ImageReport, LoadReport};
 use meta::restored::record_json;
@@ -14,6 +13,7 @@ use placement::key;
 use reactor::invariant::OrBug;
 use reactor::{ConnId, Mono};
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::ControlMsg;
 use wire::query::Query;
 use wire::{CoreId, ImageId};
@@ -26,7 +26,7 @@ const IMAGES_KEPT_MAX: usize = 4 * IMAGES_REPORTED_MAX;
 /// A reader's open question.
 struct LoadQuery {
     ticket: u64,
-    unanswered: SortedSet<CoreId>,
+    unanswered: BTreeSet<CoreId>,
 }
 
 #[derive(Default)]
@@ -35,14 +35,14 @@ struct LoadReader {
     answered_at: Option<Mono>,
     query: Option<LoadQuery>,
     total: Load,
-    images: SortedMap<ImageId, Load>,
+    images: BTreeMap<ImageId, Load>,
 }
 
 #[derive(Default)]
 pub(super) struct LoadReaders {
-    all: SortedMap<ConnId, LoadReader>,
+    all: BTreeMap<ConnId, LoadReader>,
     /// The cores that owe an answer, and since when.
-    asked: SortedMap<CoreId, Mono>,
+    asked: BTreeMap<CoreId, Mono>,
     /// The cores that have yet to be sent the request.
     to_ask: Vec<CoreId>,
 }
@@ -74,12 +74,12 @@ impl LoadReaders {
 }
 
 /// Keeps this many of the images with the most operations, and as many with the most bytes.
-fn keep_busiest(images: &mut SortedMap<ImageId, Load>, count: usize) {
+fn keep_busiest(images: &mut BTreeMap<ImageId, Load>, count: usize) {
     if images.len() <= count {
         return;
     }
 
-    let mut kept = SortedSet::new();
+    let mut kept = BTreeSet::new();
     for measure in [Load::operations, Load::bytes] {
         let mut order = Vec::from_iter(images.iter().map(|(image, load)| (Reverse(measure(load)), *image)));
         order.select_nth_unstable(count);
@@ -180,7 +180,7 @@ mod tests {
             (load.reads.classes[3], load.writes.bytes) = (operations, bytes);
             load
         };
-        let mut images = SortedMap::from_iter((0..10).map(|n| (ImageId(n), load(n, 100 - n))));
+        let mut images = BTreeMap::from_iter((0..10).map(|n| (ImageId(n), load(n, 100 - n))));
         keep_busiest(&mut images, 2);
         assert_eq!(Vec::from_iter(images.keys().map(|image| image.0)), [0, 1, 8, 9]);
         assert_eq!(reported(&load(7, 9)), [(0, 0, vec![0, 0, 0, 7]), (9, 0, vec![])]);

@@ -2,12 +2,12 @@
 
 use super::{RequestContext, Server, Session};
 use crate::config::{CLIENT_REQUESTS_MAX, CONNS_MAX, OUTBOX_BYTES_MAX};
-use collections::SortedMap;
 use consensus::bounds::LEASES_MAX;
 use meta::txn::AdminError;
 use meta::txn::edit::Purpose;
 use meta::usage::Usage;
 use reactor::{ClientPriority, ConnId, Env, Mono};
+use std::collections::BTreeMap;
 use wire::access::share::{self, restricted_key};
 use wire::control::{MetaRequest, Write};
 
@@ -22,11 +22,11 @@ const USUAL_HOLD_BYTES: usize = 512;
 
 /// When each lease ends that a key has renewed through this node. Bounded by the keys' shares of `LEASES_MAX`.
 #[derive(Default)]
-pub(crate) struct KeyLeases(SortedMap<String, SortedMap<u64, Mono>>);
+pub(crate) struct KeyLeases(BTreeMap<String, BTreeMap<u64, Mono>>);
 
 impl KeyLeases {
     /// Forgets the leases that have ended, and returns `NodeUsage::leases`.
-    pub(crate) fn counts(&mut self, now: Mono) -> SortedMap<String, u64> {
+    pub(crate) fn counts(&mut self, now: Mono) -> BTreeMap<String, u64> {
         self.0.retain(|_, leases| {
             leases.retain(|_, until| now < *until);
             !leases.is_empty()
@@ -95,7 +95,7 @@ impl Server {
 
     /// The connections with unsent frames that are beyond their key's bound.
     pub(super) fn surplus_outboxes(&self) -> Vec<ConnId> {
-        let mut by_key: SortedMap<&str, usize> = SortedMap::new();
+        let mut by_key: BTreeMap<&str, usize> = BTreeMap::new();
         let mut surplus = Vec::new();
         for conn in &self.pending {
             let Some(session) = self.sessions.get(conn) else { continue };

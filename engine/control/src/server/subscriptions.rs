@@ -13,14 +13,13 @@ use crate::config::{PREFIX_BYTES_MAX, SNAPSHOTS_MAX};
 use crate::frames;
 use crate::observe::mirror::Mirror;
 use crate::view::View;
-use collections::SortedMap;
 use meta::rights::image_of_key;
 use meta::selection::IMAGE_TABLES;
 use placement::key::{PGS, STATS, is_stats_part};
 use placement::layers::key_of;
 use reactor::invariant::OrBug;
 use reactor::{ConnId, Env, Frame};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use wire::Revision;
 use wire::control::{Change, ControlMsg, KeyValue};
@@ -264,7 +263,7 @@ impl Server {
         }
         self.add_to_batch(env, revision, changes);
 
-        let mut encoded = SortedMap::new();
+        let mut encoded = BTreeMap::new();
         let mut messages = Vec::new();
         for (conn, session) in
             self.sessions.iter_mut().filter(|(_, session)| session.gets_changes() && !session.is_follower())

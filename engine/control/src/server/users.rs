@@ -4,12 +4,12 @@
 use super::{Server, Session};
 use crate::observe::mirror::Mirror;
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use meta::mounts::{MOUNT_PROGRAM, NodeMounts};
 use meta::restored::record_json;
 use placement::layers::parse_snapshot_key;
 use placement::{Access, Handle, ImageUser, Introduction, Program, USERS, key, user_key};
 use reactor::WallMs;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use wire::control::{KeyValue, MetaReply, Role};
 use wire::{ImageId, Layer, NodeId, Revision, SessionId};
@@ -29,17 +29,17 @@ pub(super) struct ImageUses {
     /// On whose behalf it says it acts.
     pub(super) caller: Option<IpAddr>,
     /// The images that it says it has open, and since when; `None` if it says nothing.
-    images: Option<SortedMap<ImageId, WallMs>>,
+    images: Option<BTreeMap<ImageId, WallMs>>,
     /// Keys of single images that it follows, or of their names, and since when. As bounded as subscriptions are.
-    keys: SortedMap<String, WallMs>,
+    keys: BTreeMap<String, WallMs>,
     /// It follows all images, and its subscription names the open ones no more: only their names show them.
     by_name: bool,
     /// How it says it has them open.
-    access: SortedMap<ImageId, Access>,
+    access: BTreeMap<ImageId, Access>,
     /// The snapshots that it says it has open.
-    snapshots: SortedSet<(ImageId, Layer)>,
+    snapshots: BTreeSet<(ImageId, Layer)>,
     /// The snapshots whose keys it follows: all that is known of a client without an introduction.
-    followed: SortedSet<(ImageId, Layer)>,
+    followed: BTreeSet<(ImageId, Layer)>,
 }
 
 impl ImageUses {
@@ -50,11 +50,11 @@ impl ImageUses {
             program: None,
             caller: None,
             images: None,
-            keys: SortedMap::new(),
+            keys: BTreeMap::new(),
             by_name: false,
-            access: SortedMap::new(),
-            snapshots: SortedSet::new(),
-            followed: SortedSet::new(),
+            access: BTreeMap::new(),
+            snapshots: BTreeSet::new(),
+            followed: BTreeSet::new(),
         }
     }
 
@@ -100,7 +100,7 @@ impl ImageUses {
     }
 
     /// The snapshots that are open.
-    fn snapshots(&self) -> &SortedSet<(ImageId, Layer)> {
+    fn snapshots(&self) -> &BTreeSet<(ImageId, Layer)> {
         if self.access.is_empty() { &self.followed } else { &self.snapshots }
     }
 
@@ -174,7 +174,7 @@ impl Server {
         limit: u32,
         sees: impl Fn(&str) -> bool,
     ) -> MetaReply {
-        let mut found = SortedMap::new();
+        let mut found = BTreeMap::new();
         for uses in self.clients() {
             for (image, since) in uses.images(mirror) {
                 let key = user_key(image, uses.session);

@@ -1,11 +1,11 @@
 //! Which keys of the metadata a caller sees and may write.
 
 use crate::view::View;
-use collections::SortedSet;
 use placement::access::{ACCESS, KEY_USES, KEYS, SECRET_CHANGE, SECRETS, SECRETS_KEPT};
 use placement::key::{JOIN_TOKENS, PGS};
 use placement::tenants::{SUSPENDED, TENANTS};
 use reactor::session::Accepted;
+use std::collections::BTreeSet;
 use wire::access::Caller;
 use wire::control::{Change, Role, Write};
 use wire::query::QUERIES;
@@ -80,7 +80,7 @@ pub(super) fn sees(peer: &Accepted, view: &View, key: &str) -> bool {
 /// The keys that a restricted subscriber has been sent: when one is deleted, nothing else can tell whose it was. Placement
 /// groups are left out, as they are many and the same for all.
 #[derive(Default)]
-pub(super) struct SentKeys(SortedSet<String>);
+pub(super) struct SentKeys(BTreeSet<String>);
 
 impl SentKeys {
     pub(super) fn len(&self) -> usize {

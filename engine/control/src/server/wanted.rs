@@ -2,14 +2,14 @@
 
 use crate::periods::WANTED_LASTS_MS;
 use crate::view::View;
-use collections::SortedMap;
 use meta::wanted::WANTED_MAX;
 use reactor::Mono;
+use std::collections::BTreeMap;
 use wire::ImageId;
 
 #[derive(Default)]
 pub(crate) struct WantedLeaders {
-    until: SortedMap<ImageId, Mono>,
+    until: BTreeMap<ImageId, Mono>,
 }
 
 impl WantedLeaders {

@@ -10,11 +10,11 @@ use crate::decide::untrusted;
 use crate::periods::POLL_MS;
 use crate::units::MS_PER_S;
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use engine::ToData;
 use engine::msg::DamagedPart;
 use reactor::invariant::OrBug;
 use reactor::{Mono, Retry};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::MetaRequest;
 use wire::{PgId, SliceId};
 
@@ -30,9 +30,9 @@ struct DamagedSlice {
 /// This node's damaged slices.
 #[derive(Default)]
 pub(crate) struct DamagedSlices {
-    slices: SortedMap<SliceId, DamagedSlice>,
+    slices: BTreeMap<SliceId, DamagedSlice>,
     /// Copies that are marked as `untrusted`. A deep scrub follows their recovery, which checks them without relying on that mark.
-    unscrubbed: SortedSet<(PgId, SliceId)>,
+    unscrubbed: BTreeSet<(PgId, SliceId)>,
     retry: Retry,
 }
 

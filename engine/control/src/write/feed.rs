@@ -9,7 +9,6 @@
 use crate::config::{FEED_BACKLOG, FEEDS_PER_STEP};
 use crate::decide::fence::ReadFence;
 use crate::view::{PgEntry, View};
-use collections::{SortedMap, SortedSet};
 use engine::msg::{FullSlices, ImageEnd, Member, PgUpdate};
 use engine::{MeshMessage, ToData};
 use meta::salvage::may_return;
@@ -18,7 +17,7 @@ use placement::late::LateCopies;
 use placement::skips::Skips;
 use reactor::invariant::{OrBug, holds};
 use reactor::{Env, Mono};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::discriminant;
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -29,9 +28,9 @@ use wire::{CoreId, HoldNumber, ImageId, NodeId, PgId, SessionId, SliceId};
 struct CoreFeed {
     backlog: VecDeque<ToData>,
     /// The last update that was queued for each PG.
-    sent: SortedMap<PgId, PgUpdate>,
+    sent: BTreeMap<PgId, PgUpdate>,
     /// The PGs that the core knows from an earlier session.
-    stale: SortedSet<PgId>,
+    stale: BTreeSet<PgId>,
 }
 
 impl CoreFeed {
@@ -69,7 +68,7 @@ pub struct Feed {
     node: NodeId,
     cores: Vec<CoreFeed>,
     /// The PGs whose updates have to be computed again.
-    dirty: SortedSet<PgId>,
+    dirty: BTreeSet<PgId>,
     /// The node is registered.
     is_open: bool,
     /// The content of the last `ToData::Full`.
@@ -81,7 +80,7 @@ pub struct Feed {
     /// The content of the last `ToData::Skips`.
     skips: Arc<Skips>,
     /// Changes of images in a revision that is still being parsed.
-    images: SortedMap<ImageId, Option<ImageEnd>>,
+    images: BTreeMap<ImageId, Option<ImageEnd>>,
     pub(crate) fence: ReadFence,
 }
 
@@ -277,7 +276,7 @@ impl Feed {
     /// Queues a PG's configuration for the cores that take part in it, and its end for those that no longer do.
     fn resolve(&mut self, view: &View, pg: PgId) {
         let entry = view.pgs().get(&pg);
-        let members = entry.map_or_else(SortedSet::new, |entry| self.cores_of(view, entry));
+        let members = entry.map_or_else(BTreeSet::new, |entry| self.cores_of(view, entry));
         let update = entry.filter(|_| !members.is_empty()).and_then(|entry| self.update_of(view, pg, entry));
 
         for (index, core) in (0..).zip(&mut self.cores) {
@@ -288,7 +287,7 @@ impl Feed {
         }
     }
 
-    fn cores_of(&self, view: &View, entry: &PgEntry) -> SortedSet<u16> {
+    fn cores_of(&self, view: &View, entry: &PgEntry) -> BTreeSet<u16> {
         let own = |slice: SliceId| view.home(slice).filter(|home| home.node == self.node);
         entry.record.slices().into_iter().filter_map(own).map(|home| home.core).collect()
     }

@@ -24,12 +24,12 @@ use crate::decide::claims::{self, DiskRefusal, Generations};
 use crate::decide::layout::traits_of;
 use crate::periods::RETRY_MS;
 use crate::records::{put, while_live};
-use collections::SortedMap;
 use engine::ToData;
 use engine::msg::{Fault, Opened, OpenedDisk};
 use placement::{Disk, NewDisk, Node, key};
 use reactor::Retry;
 use reactor::invariant::OrBug;
+use std::collections::BTreeMap;
 use thiserror::Error;
 use wire::control::{Compare, MetaReply, MetaRequest, Write};
 use wire::{CoreId, DiskUuid, NodeId, SliceId};
@@ -69,7 +69,7 @@ pub enum NewDiskError {
 }
 
 /// What each slice of a new disk has reported so far.
-type SliceResults = SortedMap<SliceId, Result<Opened, String>>;
+type SliceResults = BTreeMap<SliceId, Result<Opened, String>>;
 
 enum NewDiskStage {
     /// The device is being opened.
@@ -94,7 +94,7 @@ impl DiskRequest {
 
 #[derive(Default)]
 pub(crate) struct NewDisks {
-    requests: SortedMap<DiskUuid, DiskRequest>,
+    requests: BTreeMap<DiskUuid, DiskRequest>,
     last_ticket: u64,
 }
 
@@ -279,7 +279,7 @@ impl Part for NewDisks {
     }
 }
 
-fn stored_disk_requests(node: &NodeState) -> SortedMap<DiskUuid, NewDisk> {
+fn stored_disk_requests(node: &NodeState) -> BTreeMap<DiskUuid, NewDisk> {
     let prefix = key::new_disks_of(node.config.node);
     let requests = node.mirror.range(&prefix).filter_map(|item| {
         let uuid = item.key.strip_prefix(&prefix)?.parse().ok()?;

@@ -11,8 +11,8 @@ use crate::observe::slices::OwnSlices;
 use crate::observe::stats::Stats;
 use crate::server::Server;
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use reactor::Mono;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::{CoreId, PgId};
 
@@ -29,7 +29,7 @@ pub(crate) enum StopStage {
     /// Data cores are finishing.
     Cores {
         /// The cores that have not finished.
-        left: SortedSet<CoreId>,
+        left: BTreeSet<CoreId>,
         /// The deadline.
         until: Mono,
     },
@@ -54,9 +54,9 @@ pub(crate) enum StopStage {
 pub(crate) struct Addresses {
     pub control: Option<SocketAddr>,
     pub http: Option<SocketAddr>,
-    pub cores: SortedMap<CoreId, SocketAddr>,
+    pub cores: BTreeMap<CoreId, SocketAddr>,
     /// Those of the data cores in the cluster network.
-    pub cluster_cores: SortedMap<CoreId, SocketAddr>,
+    pub cluster_cores: BTreeMap<CoreId, SocketAddr>,
 }
 
 /// What the node knows, and its ways to the data cores and to its peers.

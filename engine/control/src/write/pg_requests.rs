@@ -18,10 +18,10 @@ use placement::late::{LateCopies, late_key};
 use reactor::invariant::{OrBug, holds};
 
 use crate::view::{PgEntry, View};
-use collections::{SortedMap, SortedSet};
 use engine::msg::PgReport;
 use placement::trouble::{LostBlocks, lost_key};
 use placement::{PgRecord, key};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Compare, MetaReply, MetaRequest, Write};
 use wire::{CoreId, Epoch, PgId, Revision, SessionId, SliceId};
 
@@ -45,18 +45,18 @@ impl MemberRequest {
 
 #[derive(Default)]
 pub struct PgRequests {
-    members: SortedMap<(PgId, SliceId), MemberRequest>,
+    members: BTreeMap<(PgId, SliceId), MemberRequest>,
     /// Epochs under which our core has said that it is not (or no longer) primary.
-    consents: SortedMap<PgId, Epoch>,
-    due: SortedSet<PgId>,
+    consents: BTreeMap<PgId, Epoch>,
+    due: BTreeSet<PgId>,
     /// PGs whose request is on its way, with the revision it was computed from.
-    busy: SortedMap<PgId, Revision>,
-    in_flight: SortedMap<u64, Vec<PgId>>,
+    busy: BTreeMap<PgId, Revision>,
+    in_flight: BTreeMap<u64, Vec<PgId>>,
     next_batch: u64,
     /// Lost blocks that are to be recorded, and the epoch of the primary that has named them.
-    lost: SortedMap<PgId, (Epoch, LostBlocks)>,
+    lost: BTreeMap<PgId, (Epoch, LostBlocks)>,
     /// The same for late copies.
-    late: SortedMap<PgId, (Epoch, LateCopies)>,
+    late: BTreeMap<PgId, (Epoch, LateCopies)>,
     /// The transaction that records either: one at a time, so that they keep their order.
     finding_batch: Option<u64>,
 }

@@ -7,13 +7,13 @@ use crate::records::{put_leased, while_live};
 use crate::route::MetaRoute;
 use crate::units::NS_PER_MS;
 
-use collections::SortedSet;
 use consensus::bounds::NEW_KEYS_LEAVE_PART;
 use engine::ToData;
 use placement::access::FEW_KEYS_MAX;
 use placement::files::VOLUME_BYTES;
 use placement::quotas::{Account, NodeUsage, OVER_QUOTA, USAGE, UsageShard};
 use reactor::{Mono, Retry};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use wire::ImageId;
 use wire::control::{MetaRequest, Write};
@@ -29,7 +29,7 @@ const LISTED_VOLUMES_MAX: usize = 8_192;
 #[derive(PartialEq)]
 struct EnforcedQuotas {
     /// The accounts that are at their quota.
-    reached: SortedSet<Account>,
+    reached: BTreeSet<Account>,
     /// The generation of the assignment of images to accounts.
     generation: u64,
 }
@@ -89,7 +89,7 @@ impl Quotas {
             || published.is_none_or(|it| it.pgs != own.pgs);
         let has_other_leases = published.is_some_and(|it| it.leases != own.leases);
 
-        let urgent_shards = SortedSet::from_iter(urgent.iter().filter_map(|account| match account {
+        let urgent_shards = BTreeSet::from_iter(urgent.iter().filter_map(|account| match account {
             Account::Key(name) => Some(UsageShard::index_of(name)),
             Account::Pool(_) => None,
         }));

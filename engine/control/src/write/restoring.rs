@@ -9,12 +9,12 @@ use super::{Answer, NodeState, Part, Turn};
 use crate::planted::Bug;
 use crate::records::{put, while_live};
 use crate::restored::{Backlog, Catalogue, Inventories, held, settle};
-use collections::SortedMap;
 use consensus::Group;
 use engine::ToData;
 use meta::restored::{restored_pools, unheld};
 use placement::restored::{Held, RESTORED, Restored, held_key};
 use reactor::Mono;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use wire::control::{Compare, MetaRequest};
 use wire::{CoreId, PoolId, Revision, SliceId};
@@ -75,7 +75,7 @@ impl Restoring {
         let Some((restored, _)) = node.view.holdings().unsettled() else {
             return self.inventories.forget_counts();
         };
-        let pools: SortedMap<PoolId, u32> =
+        let pools: BTreeMap<PoolId, u32> =
             restored_pools(&node.view, restored).map(|pool| (pool.id, pool.pg_count)).collect();
         self.inventories.set_pools(&pools);
 

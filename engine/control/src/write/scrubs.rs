@@ -15,13 +15,12 @@ use crate::periods::{CORE_RESEND_MS, SLOW_POLL_MS};
 use crate::records::{put, while_live};
 use crate::units::MS_PER_S;
 use crate::view::View;
-use collections::SortedMap;
 use engine::ToData;
 use engine::msg::ScrubReport;
 use placement::{ScrubDepth, ScrubPlan, ScrubRecord, key};
 use reactor::Mono;
 use reactor::invariant::OrBug;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use wire::control::{Compare, MetaReply, MetaRequest};
 use wire::{CoreId, NodeId, PgId, Revision, SessionId};
 
@@ -47,7 +46,7 @@ struct ScrubJob {
 #[derive(Default)]
 pub struct Scrubs {
     /// What each core is doing.
-    running: SortedMap<CoreId, ScrubJob>,
+    running: BTreeMap<CoreId, ScrubJob>,
     /// The results that are not recorded yet: at most one for each core, and what a repeated request brings.
     results: VecDeque<ScrubReport>,
     /// PGs that have no scrub record yet, at most `NEW_PER_TXN`.
@@ -151,7 +150,7 @@ impl Scrubs {
 
     /// Gives each idle core the most overdue of the PGs that it leads.
     fn assign_idle_cores(&mut self, view: &View, node: NodeId, wall_ms: u64) {
-        let mut chosen: SortedMap<CoreId, ScrubJob> = SortedMap::new();
+        let mut chosen: BTreeMap<CoreId, ScrubJob> = BTreeMap::new();
         self.unknown.clear();
         for pg in view.pgs_of_node(node) {
             let Some(home) = view.pgs().get(&pg).and_then(|entry| view.home(entry.record.primary?)) else {
@@ -258,7 +257,7 @@ mod tests {
     #[test]
     fn due_dates_lie_between_three_and_five_quarters_of_the_interval_and_differ() {
         let secs = DAY_MS / 1000;
-        let mut dates = collections::SortedSet::new();
+        let mut dates = std::collections::BTreeSet::new();
         for index in 0..100 {
             let pg = PgId { index, ..PG };
             let last = 1_000 * DAY_MS;

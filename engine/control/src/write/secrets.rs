@@ -17,12 +17,12 @@ use crate::planted::Bug;
 use crate::records::put;
 use crate::route::MetaRoute;
 use crate::view::View;
-use collections::SortedSet;
 use engine::ToData;
 use engine::msg::ImageName;
 use placement::access::{SecretStep, kept_by};
 use placement::{key, layers};
 use reactor::{Env, Retry};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use wire::access::{Clients, Keyring, NodeSecrets, Secret};
 use wire::control::{Change, MetaRequest};
@@ -42,7 +42,7 @@ pub(crate) struct Secrets {
     /// The mirror has reached the revision of such a read.
     has_caught_up: bool,
     /// The images whose names the data cores have yet to get; `None` while no key needs names.
-    renamed: Option<SortedSet<ImageId>>,
+    renamed: Option<BTreeSet<ImageId>>,
     step_start: StepStart,
     /// When the next transaction may be sent.
     retry: Retry,

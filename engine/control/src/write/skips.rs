@@ -12,7 +12,6 @@ use crate::records::put;
 use crate::restored::copies::MetaCopy;
 use crate::restored::{Backup, forgotten_changes};
 use crate::view::View;
-use collections::SortedMap;
 use engine::msg::ForgottenObjects;
 use meta::forgotten::{absent_nodes, end_skips, warnings};
 use meta::txn::Keys;
@@ -22,6 +21,7 @@ use placement::late::{LateCopies, late_key};
 use placement::layers::{LAYERS, Layers, key_of};
 use placement::skips::{Forgotten, SKIPS};
 use reactor::{Mono, Retry};
+use std::collections::BTreeMap;
 use wire::control::{KeyValue, MetaRequest, Write};
 use wire::{ImageId, Layer};
 
@@ -31,9 +31,9 @@ const HEADS_BYTES_MAX: usize = 8 << 10;
 /// What this node has yet to put on record.
 #[derive(Default)]
 pub(crate) struct SkipRecorder {
-    findings: SortedMap<ImageId, Forgotten>,
+    findings: BTreeMap<ImageId, Forgotten>,
     /// See `ForgottenObjects::heads`.
-    heads: SortedMap<ImageId, Layer>,
+    heads: BTreeMap<ImageId, Layer>,
     quiet_since: Option<Mono>,
     retry: Retry,
 }

@@ -6,10 +6,10 @@ use crate::periods::{POLL_MS, SPLIT_POLL_MS};
 use crate::records::{put_leased, while_live};
 use crate::view::View;
 
-use collections::{SortedMap, SortedSet};
 use engine::ToData;
 use placement::split::{Report, Split, Stage, report_key, split_key};
 use reactor::{Mono, Retry};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{Compare, MetaRequest};
 use wire::{CoreId, PoolId};
 
@@ -17,9 +17,9 @@ use wire::{CoreId, PoolId};
 pub(crate) struct SplitReporter {
     retry: Retry,
     /// The content of the last `ToData::Splits`.
-    counts: SortedMap<PoolId, u32>,
+    counts: BTreeMap<PoolId, u32>,
     /// The cores that are prepared for those.
-    prepared: SortedSet<CoreId>,
+    prepared: BTreeSet<CoreId>,
 }
 
 impl SplitReporter {
@@ -29,7 +29,7 @@ impl SplitReporter {
     }
 
     /// Applies a `ToControl::SplitsPrepared`.
-    pub(crate) fn on_prepared(&mut self, core: CoreId, counts: &SortedMap<PoolId, u32>) {
+    pub(crate) fn on_prepared(&mut self, core: CoreId, counts: &BTreeMap<PoolId, u32>) {
         if *counts == self.counts && self.prepared.insert(core) {
             self.expedite();
         }
@@ -49,7 +49,7 @@ impl Part for SplitReporter {
         let all_wait = splits.iter().all(|(_, split, _)| split.stage == Stage::Waiting);
         self.retry.schedule(now.plus_ms(if all_wait { POLL_MS } else { SPLIT_POLL_MS }));
 
-        let counts = SortedMap::from_iter(splits.iter().map(|(pool, split, _)| (*pool, split.to)));
+        let counts = BTreeMap::from_iter(splits.iter().map(|(pool, split, _)| (*pool, split.to)));
         if counts != self.counts {
             node.feed.replace(|| ToData::Splits(counts.clone()));
             self.counts = counts;

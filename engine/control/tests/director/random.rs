@@ -2,13 +2,13 @@
 //! of sync, leaders change, transactions are late and lose races.
 
 use super::world::*;
-use collections::SortedSet;
 use engine_control::Planted;
 use engine_control::director::Director;
 use engine_control::director::pg_record::PgRequest;
 use placement::DrainScope;
 use placement::connectivity::*;
 use proptest::prelude::*;
+use std::collections::BTreeSet;
 use wire::{NodeId, PgId, SliceId};
 
 #[derive(Clone, Debug)]
@@ -138,7 +138,7 @@ fn stays_safe_and_heals(mut world: World, nodes: u64, history: Vec<Step>) -> Res
     prop_assert_eq!(world.view.pgs().len(), PGS as usize);
     for (pg, entry) in world.view.pgs() {
         let record = &entry.record;
-        let set = |list: &[SliceId]| list.iter().copied().collect::<SortedSet<_>>();
+        let set = |list: &[SliceId]| list.iter().copied().collect::<BTreeSet<_>>();
         prop_assert_eq!(set(&record.acting), set(&record.target), "{} {:?}", pg, record);
         prop_assert_eq!(set(&record.in_sync), set(&record.target), "{} {:?}", pg, record);
         prop_assert_eq!(record.target.len(), copies);

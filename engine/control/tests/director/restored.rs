@@ -1,11 +1,11 @@
 //! Metadata that was restored is older than the disks.
 
 use super::*;
-use collections::{SortedMap, SortedSet};
 use engine_control::restored::{ConfirmBlocker, confirm, settle, unheard};
 use placement::late::{LateCopies, LateCopy, late_key};
 use placement::restored::{Held, HeldImage, HeldShards, Known, PgSet, RESTORED, Restored, held_key};
 use placement::{Image, NextId};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::{KeyValue, MetaReply, Write};
 use wire::shard::{Code, Position};
 use wire::{Epoch, ImageId, PoolId, Revision};
@@ -44,7 +44,7 @@ fn settle_all(world: &mut World) {
                 KeyValue { key: key.clone(), value: value.clone(), mod_revision: Revision(*at), lease: None };
             (key.clone(), item)
         });
-        let items: SortedMap<String, KeyValue> = items.collect();
+        let items: BTreeMap<String, KeyValue> = items.collect();
         let Some(request) = settle(&world.view, |key| items.get(key)) else { break };
         assert!(matches!(world.submit(&request), MetaReply::Applied { .. }));
     }
@@ -79,7 +79,7 @@ fn members_are_who_holds_something_and_nothing_begins_before_all_were_heard() {
         let record = &entry.record;
         assert!(record.epoch > Epoch(900), "{record:?}");
         assert!(full.contains(&record.primary.unwrap()), "{record:?}");
-        assert_eq!(record.in_sync.iter().copied().collect::<SortedSet<_>>(), full.into(), "{record:?}");
+        assert_eq!(record.in_sync.iter().copied().collect::<BTreeSet<_>>(), full.into(), "{record:?}");
     }
 
     // Who held something stays a member until a person has confirmed it.
@@ -144,7 +144,7 @@ fn what_only_objects_know_gets_a_record() {
     let lost_pool = PoolId(POOL.0 + 3);
     let shown = |image, bytes| HeldImage { pool: POOL, image, bytes };
     for slice in slices() {
-        let pools = if slice.0 / 10 < 3 { [lost_pool].into() } else { SortedSet::new() };
+        let pools = if slice.0 / 10 < 3 { [lost_pool].into() } else { BTreeSet::new() };
         let images = vec![shown(grown, 3 << 20), shown(lost, slice.0 << 20)];
         world.put(&held_key(slice), &Held { pools, images, ..held(slice, 3, 0..PGS) });
     }
@@ -252,7 +252,7 @@ fn positions_come_from_the_shards() {
                 record.in_sync.contains(&SliceId(*id))
                     && record.positions[&SliceId(*id)] == Position(*position)
             };
-            let kept: SortedSet<u8> = holders.iter().filter(is_kept).map(|(_, position)| *position).collect();
+            let kept: BTreeSet<u8> = holders.iter().filter(is_kept).map(|(_, position)| *position).collect();
             assert_eq!(kept, holders.iter().map(|(_, position)| *position).collect(), "{record:?}");
             assert!(record.primary.is_some() && record.accepted_at.is_none(), "{record:?}");
         }

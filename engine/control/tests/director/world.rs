@@ -2,7 +2,6 @@
 //! written is checked.
 
 use super::space::report_of;
-use collections::{SortedMap, SortedSet};
 use engine_control::Planted;
 use engine_control::director::gone::RetiredSlices;
 use engine_control::director::pg_record::{PgRequest, finish_hand_over, fulfil};
@@ -10,6 +9,7 @@ use engine_control::director::{Director, PlannedTxn, put_record};
 use engine_control::view::{PgEntry, View};
 use placement::{Disk, Drain, DrainScope, FailureDomain, Live, Node, PgRecord, Pool, Slice, key};
 use reactor::Mono;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use wire::control::{Change, Compare, KeyValue, MetaReply, MetaRequest, Write};
 use wire::shard::Code;
@@ -21,7 +21,7 @@ pub const MS: u64 = 1_000_000;
 
 /// The metadata store, the director's view of it, and who may believe itself primary.
 pub struct World {
-    pub kv: SortedMap<String, (String, u64)>,
+    pub kv: BTreeMap<String, (String, u64)>,
     pub revision: u64,
     pub view: View,
     pub director: Director,
@@ -30,9 +30,9 @@ pub struct World {
     pub late: Vec<PlannedTxn>,
     /// Processes that act as primary as far as they know: from a record to the end of their lease or
     /// their consent.
-    pub holders: SortedMap<PgId, (SliceId, SessionId)>,
+    pub holders: BTreeMap<PgId, (SliceId, SessionId)>,
     /// Nodes whose process is dead, lease or not.
-    pub dead: SortedSet<u64>,
+    pub dead: BTreeSet<u64>,
     /// The node whose disk has gone back in time last.
     pub gone_back: u64,
     /// The size of each PG. Without it the nodes report nothing, and every copy has room.
@@ -72,7 +72,7 @@ fn check_positions(pool: &Pool, old: Option<&PgRecord>, new: &PgRecord, targets_
         );
     }
     let count =
-        |list: &[SliceId]| list.iter().map(|slice| new.positions[slice]).collect::<SortedSet<_>>().len();
+        |list: &[SliceId]| list.iter().map(|slice| new.positions[slice]).collect::<BTreeSet<_>>().len();
     assert_eq!(count(&new.target), new.target.len(), "two targets have one position: {new:?}");
     assert!(new.target.len() >= targets_min.into(), "too few positions have a target: {new:?}");
     assert!(count(&new.in_sync) >= needed, "too few positions are in sync: {new:?}");
@@ -94,15 +94,15 @@ impl World {
 
     fn with(nodes: u64, copies: u8, min_copies: u8, code: Option<Code>) -> Self {
         let mut world = Self {
-            kv: SortedMap::new(),
+            kv: BTreeMap::new(),
             revision: 0,
             view: View::default(),
             director: Director::new(Planted::none()),
             now: Mono(0),
             sessions: 100,
             late: Vec::new(),
-            holders: SortedMap::new(),
-            dead: SortedSet::new(),
+            holders: BTreeMap::new(),
+            dead: BTreeSet::new(),
             gone_back: 0,
             pg_bytes: None,
         };
@@ -154,7 +154,7 @@ impl World {
         }
     }
 
-    pub fn records(&self) -> SortedMap<PgId, PgEntry> {
+    pub fn records(&self) -> BTreeMap<PgId, PgEntry> {
         self.view.pgs().clone()
     }
 
@@ -163,7 +163,7 @@ impl World {
     }
 
     /// The invariants of one step from record to record.
-    pub fn check(&mut self, before: &SortedMap<PgId, PgEntry>) {
+    pub fn check(&mut self, before: &BTreeMap<PgId, PgEntry>) {
         for (pg, entry) in self.view.pgs() {
             let new = &entry.record;
             assert!(!new.in_sync.is_empty(), "{pg}: nobody is in sync: {new:?}");

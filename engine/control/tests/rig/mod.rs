@@ -1,7 +1,6 @@
 //! A few control cores, metadata voters included, on the simulated environment. The tests play the data cores and the clients.
 #![allow(dead_code, clippy::unwrap_used, clippy::expect_used)] // every test uses its own part
 
-use collections::SortedSet;
 use engine::msg::{Opened, PgReport};
 use engine::{MeshMessage, ToControl, ToData};
 use engine_control::{ControlConfig, ControlCore, ControlStatus, MetaRegion, Planted, StatusInner, Voter};
@@ -14,7 +13,7 @@ use sim_env::rng::Stream;
 use sim_env::universe::{CoreIdx, DiskId, HostId, Observer};
 use sim_env::{SimEnv, StepOutcome, Universe};
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -101,7 +100,7 @@ pub struct Rig {
     /// Of each host.
     interfaces: Vec<Interface>,
     /// Pairs of hosts without a link, in both orders.
-    parted: SortedSet<(HostId, HostId)>,
+    parted: BTreeSet<(HostId, HostId)>,
     /// What the parties' data cores have been told.
     told: Vec<(usize, CoreId, ToData)>,
     dialled: Dialled,
@@ -109,7 +108,7 @@ pub struct Rig {
     events: u64,
     pub voters: Vec<Voter>,
     /// Nodes that have been started.
-    started: SortedSet<u64>,
+    started: BTreeSet<u64>,
 }
 
 fn ip(node: u64) -> Ipv4Addr {
@@ -137,13 +136,13 @@ impl Rig {
             parties: Vec::new(),
             owners: Vec::new(),
             interfaces: Vec::new(),
-            parted: SortedSet::new(),
+            parted: BTreeSet::new(),
             told: Vec::new(),
             dialled: Dialled::default(),
             cpu_waits: Stream::new(SEED, "cpu"),
             events: 0,
             voters: voters.iter().map(|id| Voter { node: NodeId(*id), addr: address(*id) }).collect(),
-            started: SortedSet::new(),
+            started: BTreeSet::new(),
         };
         rig.universe.observer = Some(Box::new(rig.dialled.clone()));
 

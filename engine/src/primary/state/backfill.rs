@@ -8,9 +8,9 @@
 
 use crate::config::LOOKUP_OBJECTS;
 use crate::primary::peering::{ALL_BUCKETS, differing_buckets, is_in};
-use collections::SortedSet;
 use engine_store::Digests;
 use reactor::invariant::holds;
+use std::collections::BTreeSet;
 use wire::{ImageId, ObjectId, PoolId};
 
 /// ```text
@@ -51,9 +51,9 @@ pub(crate) struct Backfill {
     digests: Option<Box<Digests>>,
 
     /// The objects that were compared before the cursor came to them.
-    compared_ahead: SortedSet<ObjectId>,
+    compared_ahead: BTreeSet<ObjectId>,
     /// The objects that were looked up during the survey, and may hold forgotten writes.
-    suspects: SortedSet<ObjectId>,
+    suspects: BTreeSet<ObjectId>,
 
     /// The differences that the survey has found, less those that have been found again.
     pub(crate) differences: u64,
@@ -68,7 +68,7 @@ pub(crate) struct Backfill {
     awaited_window: Option<u32>,
     awaited_lookup: Option<AwaitedLookup>,
     /// The objects for the next lookup.
-    wanted: SortedSet<ObjectId>,
+    wanted: BTreeSet<ObjectId>,
 }
 
 /// The lowest key of a pool.
@@ -83,8 +83,8 @@ impl Backfill {
             cursor: first_key(pool),
             buckets: ALL_BUCKETS,
             digests: None,
-            compared_ahead: SortedSet::new(),
-            suspects: SortedSet::new(),
+            compared_ahead: BTreeSet::new(),
+            suspects: BTreeSet::new(),
             differences: 0,
             distance: 0,
             member_has_more: true,
@@ -92,7 +92,7 @@ impl Backfill {
             last_number: 0,
             awaited_window: None,
             awaited_lookup: None,
-            wanted: SortedSet::new(),
+            wanted: BTreeSet::new(),
         }
     }
 

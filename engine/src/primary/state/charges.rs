@@ -5,9 +5,8 @@
 //! - An image that has been counted is charged no more than that count, so no write is refused for blocks that may be exempt.
 //! - An image is in the queue at most once.
 
-use collections::SortedMap;
 use reactor::Mono;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use wire::{ImageId, OBJECT_BLOCKS, ObjectId};
 
 /// Each block that has changed pays for the examination of this many objects. So a count lags by 1/64 of the image at most.
@@ -58,7 +57,7 @@ impl ImageCharge {
 
 #[derive(Default)]
 pub(crate) struct Charges {
-    images: SortedMap<ImageId, ImageCharge>,
+    images: BTreeMap<ImageId, ImageCharge>,
     /// The images that are due. The pass is that of the first.
     queue: VecDeque<ImageId>,
     pub(crate) pass: Option<Pass>,
@@ -76,7 +75,7 @@ impl Charges {
     }
 
     /// Takes the images that have exemptions, each with its stored blocks and its generation, and queues those that are due.
-    pub(crate) fn review(&mut self, exempt: &SortedMap<ImageId, (u64, u64)>, pg_objects: u64, now: Mono) {
+    pub(crate) fn review(&mut self, exempt: &BTreeMap<ImageId, (u64, u64)>, pg_objects: u64, now: Mono) {
         let known = self.images.len();
         self.images.retain(|image, charge| charge.is_queued || exempt.contains_key(image));
         self.version += u64::from(self.images.len() != known);

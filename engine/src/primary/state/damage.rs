@@ -7,9 +7,9 @@
 //! - Finding a loss again does not restart the wait for it.
 
 use crate::config::{LOST_AFTER_MS, LOST_LOOK_MS};
-use collections::{SortedMap, SortedSet};
 use placement::trouble::{LOST_LISTED_MAX, LostBlocks, LostObject};
 use reactor::Mono;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{ObjectId, PoolId};
 
 /// The objects that one core remembers. Beyond them a damaged PG may look sound, until some are repaired.
@@ -63,17 +63,17 @@ impl DamageCount {
 #[derive(Debug, Default)]
 pub(crate) struct DamageList {
     /// The objects behind the PG's flags.
-    flagged: SortedMap<ObjectId, Damage>,
+    flagged: BTreeMap<ObjectId, Damage>,
     /// The losses that this primary has found. Recovery needs them, so they have room even when `flagged` is full.
-    losses: SortedMap<ObjectId, Loss>,
+    losses: BTreeMap<ObjectId, Loss>,
     /// The lost blocks that are to be on record.
-    listed: SortedMap<ObjectId, u32>,
+    listed: BTreeMap<ObjectId, u32>,
     /// The objects that were taken from the record, and have not been read since.
     unchecked: Vec<ObjectId>,
     /// An earlier primary knew of further losses, and there has been no deep scrub since.
     has_unlisted: bool,
     /// The lost objects for which a former member has yet to be asked (`primary::former`).
-    unsearched: SortedSet<ObjectId>,
+    unsearched: BTreeSet<ObjectId>,
 }
 
 fn object_of(pool: PoolId, lost: &LostObject) -> ObjectId {
@@ -242,7 +242,7 @@ impl DamageList {
     }
 
     /// The lost blocks that are to be on record, by object.
-    pub(crate) fn listed(&self) -> &SortedMap<ObjectId, u32> {
+    pub(crate) fn listed(&self) -> &BTreeMap<ObjectId, u32> {
         &self.listed
     }
 
@@ -278,7 +278,7 @@ impl DamageList {
         self.unsearched.clear();
     }
 
-    pub(crate) fn unsearched(&self) -> &SortedSet<ObjectId> {
+    pub(crate) fn unsearched(&self) -> &BTreeSet<ObjectId> {
         &self.unsearched
     }
 }

@@ -6,9 +6,9 @@
 //! - In a replicated pool a winner has a holder, and no nominated state is newer.
 //! - While `is_scheduled`, the PG is in the core's round of divergences.
 
-use collections::{SortedMap, SortedSet};
 use engine_store::Presence;
 use reactor::Mono;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use wire::{ObjectId, OriginEntry, PoolId, SliceId, Status, Version};
 
@@ -86,7 +86,7 @@ impl Divergence {
 
 #[derive(Default)]
 pub(crate) struct Divergences {
-    by_object: SortedMap<ObjectId, Divergence>,
+    by_object: BTreeMap<ObjectId, Divergence>,
     /// The background resolves none before then.
     paused_until: Mono,
     is_scheduled: bool,
@@ -199,13 +199,13 @@ impl Divergences {
     }
 
     /// The members whose dedup entries come with the winners.
-    pub(crate) fn origin_suppliers(&self) -> SortedSet<SliceId> {
+    pub(crate) fn origin_suppliers(&self) -> BTreeSet<SliceId> {
         self.winners().filter_map(|winner| winner.holders.first().copied()).collect()
     }
 
     /// Takes the entries for a supplier's winners from its dedup log. They replace any that it has sent before.
     pub(crate) fn record_origins(&mut self, pool: PoolId, supplier: SliceId, log: &[OriginEntry]) {
-        let mut by_object: SortedMap<ObjectId, Vec<OriginEntry>> = SortedMap::new();
+        let mut by_object: BTreeMap<ObjectId, Vec<OriginEntry>> = BTreeMap::new();
         for entry in log {
             by_object
                 .entry(ObjectId { pool, image: entry.image, index: entry.index })

@@ -6,11 +6,11 @@
 //! - A copy stays on record while it keeps an object, or has restored one that nobody has acknowledged.
 
 use super::divergences::is_newer;
-use collections::SortedMap;
 use engine_store::Presence;
 use placement::PgRecord;
 use placement::late::{LateCopies, LateCopy, ListedObject, ObjectList};
 use reactor::Mono;
+use std::collections::BTreeMap;
 use wire::{Epoch, InFlightBound, ObjectId, PoolId, SliceId};
 
 /// How long a PG waits for a finding to be on record. It must not stop for good if the metadata is full.
@@ -53,7 +53,7 @@ pub(crate) struct LateMember {
     ahead: Vec<Suspect>,
     /// The others. Their objects have changed so often since that the counters prove nothing.
     overtaken: Vec<Suspect>,
-    kept: SortedMap<ObjectId, Presence>,
+    kept: BTreeMap<ObjectId, Presence>,
     has_winners: bool,
 }
 
@@ -89,7 +89,7 @@ impl LateMember {
     }
 
     /// The objects that nothing may overwrite on the member, with its states of them.
-    pub(crate) fn kept(&self) -> &SortedMap<ObjectId, Presence> {
+    pub(crate) fn kept(&self) -> &BTreeMap<ObjectId, Presence> {
         &self.kept
     }
 

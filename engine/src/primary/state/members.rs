@@ -12,10 +12,10 @@ use super::backfill::{Backfill, BackfillStage};
 use super::late::LateMember;
 use crate::member_set::{MEMBERS_MAX, MemberSet};
 use crate::msg::Member;
-use collections::SortedMap;
 use engine_store::{Digests, Presence, bucket_of, digest_of};
 use reactor::Mono;
 use reactor::invariant::holds;
+use std::collections::BTreeMap;
 use std::ops::{Bound, Deref, DerefMut};
 use wire::layers::Ended;
 use wire::shard::Position;
@@ -106,7 +106,7 @@ impl StateHash {
 }
 
 /// The objects in which a member differs from the primary, and what it has of each.
-pub(crate) type MissingObjects = SortedMap<ObjectId, StateHash>;
+pub(crate) type MissingObjects = BTreeMap<ObjectId, StateHash>;
 
 /// What the seals (`crate::sealed`) since a member's last promise have said. Changes are counted by `Op::seq`.
 #[derive(Debug, Default)]

@@ -6,8 +6,7 @@
 //! - `storing` is in the order of submission, in which the store also completes.
 
 use crate::slab::Key;
-use collections::SortedMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use wire::ObjectId;
 
 /// The most objects of one PG that wait for a rewrite. Further ones are found again by the next read or scrub.
@@ -16,7 +15,7 @@ const REWRITES_MAX: usize = 1024;
 #[derive(Default)]
 pub(crate) struct Rebuilds {
     /// Objects with a bad shard, each with the mask of positions that a scrub has found wrong.
-    rewrites: SortedMap<ObjectId, u32>,
+    rewrites: BTreeMap<ObjectId, u32>,
     /// The fetches whose winners the local store is writing.
     storing: VecDeque<Key>,
 }

@@ -9,11 +9,11 @@
 
 use crate::backup::{Job, SHARED_KEYS, accounts_of, job_key};
 use crate::txn::{AdminError, Keys, TxnBuilder};
-use collections::SortedSet;
 use placement::access::{ACCESS, KEYS, KeyRecord, key_of};
 use placement::quotas::{Account, KEY_QUOTAS, QuotaRecord};
 use placement::tenants::{SUSPENDED, TENANTS, mark_of, suspension_of};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use wire::control::MetaRequest;
 
 /// The tables in whose keys an account's name follows the prefix.
@@ -104,17 +104,17 @@ pub fn reads(job: &str) -> Vec<String> {
 }
 
 /// The names of a cluster's own accounts.
-pub fn own_names(keys: &Keys) -> SortedSet<String> {
+pub fn own_names(keys: &Keys) -> BTreeSet<String> {
     TABLES.into_iter().flat_map(|table| names_below(keys, table)).collect()
 }
 
 /// The names of a job's dormant accounts.
-pub fn dormant_names(keys: &Keys, job: &str) -> SortedSet<String> {
+pub fn dormant_names(keys: &Keys, job: &str) -> BTreeSet<String> {
     names_below(keys, &accounts_of(job))
 }
 
 /// The names of the keys that this cluster has in common with a job's source.
-pub fn shared_names(keys: &Keys, job: &str) -> SortedSet<String> {
+pub fn shared_names(keys: &Keys, job: &str) -> BTreeSet<String> {
     shared_with_source(keys, job).map(|prefix| names_below(keys, &prefix)).unwrap_or_default()
 }
 
@@ -136,7 +136,7 @@ fn share(txn: &mut TxnBuilder<'_>, job: &str, name: &str, key: Option<&KeyRecord
     }
 }
 
-fn names_below(keys: &Keys, prefix: &str) -> SortedSet<String> {
+fn names_below(keys: &Keys, prefix: &str) -> BTreeSet<String> {
     keys.names(prefix).filter_map(|key| key.strip_prefix(prefix)).map(str::to_owned).collect()
 }
 

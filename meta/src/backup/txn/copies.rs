@@ -4,10 +4,10 @@ use super::BackupRefusal;
 use super::standby::snapshots_of;
 use crate::backup::PROMOTION;
 use crate::txn::{AdminError, Keys, TxnBuilder, image_of, images, layers_of, snapshots};
-use collections::SortedSet;
 use placement::layers::{self, Snapshot, key_of};
 use placement::trouble::{self, LostBlocks};
 use placement::{Image, key};
+use std::collections::BTreeSet;
 use wire::control::MetaRequest;
 use wire::{ClusterId, ImageId, Layer};
 
@@ -26,7 +26,7 @@ pub fn reads_damaged(image: ImageId) -> Vec<String> {
 }
 
 /// The indexes of an image's objects that are known to have lost blocks in some layer. `None`: the records do not list them all.
-pub fn damaged_objects(keys: &Keys, image: ImageId) -> Result<Option<SortedSet<u64>>, AdminError> {
+pub fn damaged_objects(keys: &Keys, image: ImageId) -> Result<Option<BTreeSet<u64>>, AdminError> {
     let is_clone = layers_of(keys, image)?.is_some_and(|record| record.parent.is_some());
     if is_clone && keys.names(trouble::LOST).next().is_some() {
         return Ok(None);
@@ -37,7 +37,7 @@ pub fn damaged_objects(keys: &Keys, image: ImageId) -> Result<Option<SortedSet<u
         records.extend(keys.all::<LostBlocks>(&trouble::lost_of(pool))?);
     }
     let own = records.iter().flat_map(|record| &record.objects).filter(|object| object.image == image);
-    let indexes: SortedSet<u64> = own.map(|object| object.index).collect();
+    let indexes: BTreeSet<u64> = own.map(|object| object.index).collect();
 
     let is_complete = indexes.len() <= DAMAGED_LISTED_MAX && records.iter().all(|record| !record.more);
     Ok(is_complete.then_some(indexes))

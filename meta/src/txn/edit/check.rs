@@ -13,12 +13,12 @@ use crate::txn::snapshots::{GROUP_MAX, LayerError};
 use crate::txn::store_addresses::{self, RELEASED_PORTS};
 use crate::txn::{AdminError, Keys, Source, image_of, listed};
 use crate::view::View;
-use collections::SortedSet;
 use placement::files::{FsOptions, Kind};
 use placement::key;
 use placement::layers::{self, Snapshot, key_of};
 use placement::losses::KnownLosses;
 use placement::tenants::{SEPARATOR, patterns, tenant_in};
+use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 use wire::access::{KeyRole, Right, Rights};
 use wire::control::{MetaRequest, Write};
@@ -566,8 +566,8 @@ impl<'a, S: Source> RightsChecker<'a, S> {
     }
 
     /// The images that these writes change, with the right that each write needs. Refuses a write that belongs to no image.
-    fn touched_images(&self, writes: &[Write]) -> Result<SortedSet<(ImageId, Right)>, AdminError> {
-        let mut touched = SortedSet::new();
+    fn touched_images(&self, writes: &[Write]) -> Result<BTreeSet<(ImageId, Right)>, AdminError> {
+        let mut touched = BTreeSet::new();
         for write in writes {
             let (Write::Put { key, .. } | Write::Delete { key } | Write::DeletePrefix { prefix: key }) =
                 write;

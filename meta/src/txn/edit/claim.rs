@@ -13,11 +13,11 @@ use crate::txn::{
     AdminError, InitialState, Keys, TxnBuilder, clones, generations, image_of, images, import, names_pools,
     put, reads_create_image, resize_image, unconditional,
 };
-use collections::SortedMap;
 use placement::files::is_volume;
 use placement::layers::{self, CopyOf, ImageOptions, Receiving, Snapshot, Stage};
 use placement::{Hold, Image, ImageState, Program, key};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{HoldNumber, ImageId, Layer, SessionId};
 
@@ -140,12 +140,12 @@ struct TxnChain {
     now_ms: u64,
     keys: Keys,
     compares: Vec<Compare>,
-    writes: SortedMap<String, Write>,
+    writes: BTreeMap<String, Write>,
 }
 
 impl TxnChain {
     fn new(keys: &Keys, id: ImageId, now_ms: u64) -> Self {
-        Self { id, now_ms, keys: keys.clone(), compares: Vec::new(), writes: SortedMap::new() }
+        Self { id, now_ms, keys: keys.clone(), compares: Vec::new(), writes: BTreeMap::new() }
     }
 
     /// Adds a transaction. A key that an earlier one writes is not compared again, and only its last write stays.

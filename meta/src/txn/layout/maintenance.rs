@@ -4,20 +4,20 @@ use super::{LayoutRefusal, check_count};
 use crate::txn::{AdminError, KNOWN_LISTED_MAX, Keys, TxnBuilder, put};
 use crate::view::View;
 use crate::what_if::{Fate, fate_without, is_cut_off};
-use collections::SortedSet;
 use placement::layout::Level;
 use placement::{Drain, DrainScope, PgRecord, Pool, key};
+use std::collections::BTreeSet;
 use wire::control::MetaRequest;
 use wire::{NodeId, SliceId};
 
 /// The nodes of a rack, a room or a site.
-pub fn nodes_in(view: &View, level: Level, label: &str) -> Result<SortedSet<NodeId>, AdminError> {
+pub fn nodes_in(view: &View, level: Level, label: &str) -> Result<BTreeSet<NodeId>, AdminError> {
     let label_of = |node: &NodeId| view.layout.nodes.get(node)?.get(&level);
-    let mut nodes: SortedSet<NodeId> = view.nodes().keys().copied().collect();
+    let mut nodes: BTreeSet<NodeId> = view.nodes().keys().copied().collect();
     nodes.retain(|node| label_of(node).is_some_and(|node_label| node_label == label));
 
     if nodes.is_empty() {
-        let known: SortedSet<&String> = view.nodes().keys().filter_map(label_of).collect();
+        let known: BTreeSet<&String> = view.nodes().keys().filter_map(label_of).collect();
         let known = known.into_iter().take(KNOWN_LISTED_MAX).cloned().collect();
         return Err(AdminError::NotFound { kind: level.word(), name: label.to_owned(), known });
     }
@@ -67,7 +67,7 @@ pub fn drain_domain(
 }
 
 /// Whether a PG that uses these nodes would stop without them, and without those that are down or drained.
-fn would_stop(view: &View, pool: &Pool, record: &PgRecord, nodes: &SortedSet<NodeId>) -> bool {
+fn would_stop(view: &View, pool: &Pool, record: &PgRecord, nodes: &BTreeSet<NodeId>) -> bool {
     let is_affected =
         record.slices().iter().filter_map(|slice| view.home(*slice)).any(|home| nodes.contains(&home.node));
     if !is_affected {

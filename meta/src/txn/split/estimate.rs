@@ -3,9 +3,9 @@
 use crate::placing::assigner_of;
 use crate::txn::forecast::NodeReports;
 use crate::txn::{AdminError, Keys, put, unconditional};
-use collections::SortedMap;
 use placement::split::{SPLITS, Split};
 use placement::{Pool, key};
+use std::collections::BTreeMap;
 use wire::control::Write;
 use wire::{OBJECT_BLOCKS, PoolId, SliceId};
 
@@ -59,7 +59,7 @@ pub fn capacity(keys: &Keys, pool: PoolId) -> Result<Option<u64>, AdminError> {
     let targets = assigner.finish();
     let positions = assigner.positions();
 
-    let mut shares: SortedMap<SliceId, SliceShare> = SortedMap::new();
+    let mut shares: BTreeMap<SliceId, SliceShare> = BTreeMap::new();
     for (pg, entry) in view.pgs_of_pool(pool.id) {
         let pg_bytes = reports.latest(*pg).and_then(|stat| stat.bytes).unwrap_or(0);
         for slice in &entry.record.in_sync {

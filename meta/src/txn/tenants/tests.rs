@@ -11,13 +11,13 @@ use crate::txn::files::FsChange;
 use crate::txn::{access, moves, put, quotas};
 use crate::usage::{Accounts, KeyScope, Usage};
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use placement::access::{ACCESS, KeySecret};
 use placement::files::Kind;
 use placement::layers::Stage;
 use placement::quotas::{Account, NodeUsage, Quota, QuotaRecord, USAGE, UsageShard};
 use placement::{ImageState, Limits};
 use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::access::{Policy, Right, Rights, Secret};
 use wire::control::Change;
 use wire::{BLOCK_BYTES, Layer, NodeId, PgId, PoolId};
@@ -80,8 +80,8 @@ struct World {
     keys: Keys,
     view: View,
     accounts: Accounts,
-    tenants: SortedMap<&'static str, Standing>,
-    images: SortedMap<ImageId, ModelImage>,
+    tenants: BTreeMap<&'static str, Standing>,
+    images: BTreeMap<ImageId, ModelImage>,
     names_given: usize,
 }
 
@@ -92,8 +92,8 @@ impl World {
             keys: Keys::default(),
             view: View::default(),
             accounts: Accounts::default(),
-            tenants: SortedMap::new(),
-            images: SortedMap::new(),
+            tenants: BTreeMap::new(),
+            images: BTreeMap::new(),
             names_given: 0,
         };
 
@@ -115,7 +115,7 @@ impl World {
 
     fn commit(&mut self, request: &MetaRequest) {
         let after = self.keys.after(request);
-        for name in SortedSet::from_iter(self.keys.items.keys().chain(after.items.keys())) {
+        for name in BTreeSet::from_iter(self.keys.items.keys().chain(after.items.keys())) {
             let old = self.keys.items.get(name);
             let new = after.items.get(name);
             if old != new {
@@ -352,7 +352,7 @@ impl World {
         }
     }
 
-    fn owned(&self, tenant: &str, is_wanted: impl Fn(&ModelImage) -> bool) -> SortedSet<ImageId> {
+    fn owned(&self, tenant: &str, is_wanted: impl Fn(&ModelImage) -> bool) -> BTreeSet<ImageId> {
         let owned = self.images.iter().filter(|(_, model)| model.owner == Some(tenant) && is_wanted(model));
         owned.map(|(image, _)| *image).collect()
     }
@@ -379,7 +379,7 @@ impl World {
         let reached = self.accounts.bytes_left().filter(|(_, left)| *left == 0);
         let refused = self.accounts.images_of(&reached.map(|(account, _)| account.clone()).collect());
 
-        let mut expected_refused = SortedSet::new();
+        let mut expected_refused = BTreeSet::new();
         for tenant in TENANTS {
             let all = self.owned(tenant, |_| true);
             let bytes: u64 = all.iter().map(|image| self.images[image].blocks * BLOCK_BYTES as u64).sum();
@@ -428,7 +428,7 @@ impl World {
             let keys = self.read(&reads_key(tenant));
             let ownership = ownership(&keys, &find_key(&keys, tenant).unwrap()).unwrap();
 
-            let revoked = SortedSet::from_iter(volumes.images_owned_by(&ownership).map(|image| image.id));
+            let revoked = BTreeSet::from_iter(volumes.images_owned_by(&ownership).map(|image| image.id));
             let expected = self.owned(tenant, |model| model.kind.is_some() && model.place != Place::Gone);
             assert_eq!(revoked, expected, "revocation of {tenant}");
         }
@@ -441,7 +441,7 @@ impl World {
             // In the place of a large selection, a caller reads the whole tables.
             for keys in [self.read(&reads_images(tenant)), Keys::of(&self.keys, &reads_images(tenant))] {
                 let listed =
-                    SortedSet::from_iter(images_of(&keys, tenant).unwrap().iter().map(|image| image.id));
+                    BTreeSet::from_iter(images_of(&keys, tenant).unwrap().iter().map(|image| image.id));
                 assert_eq!(listed, expected, "erasure of {tenant}");
             }
         }

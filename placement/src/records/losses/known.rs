@@ -1,9 +1,9 @@
 //! The two records of losses in the metadata, and what holds when either is missing or cannot be decoded.
 
 use super::{AcceptedLoss, LossId, VOLUME_LOSSES, VolumeLosses, VolumeVerdict};
-use collections::{SortedMap, SortedSet};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::ImageId;
 
 /// Key of the [`LossIndex`]. It lies below [`VOLUME_LOSSES`], so that one read or watch has both, and changes only with that.
@@ -14,9 +14,9 @@ const UNDECODABLE: LossId = LossId(0);
 /// Which volumes have losses. It shows when a description is missing from [`VolumeLosses`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct LossIndex {
-    pub hit: SortedMap<LossId, SortedSet<ImageId>>,
+    pub hit: BTreeMap<LossId, BTreeSet<ImageId>>,
     /// The volumes that record losses of their own, from a stream or a repair.
-    pub marked: SortedSet<ImageId>,
+    pub marked: BTreeSet<ImageId>,
 }
 
 impl LossIndex {
@@ -90,13 +90,13 @@ impl KnownLosses {
     }
 
     /// The losses that have hit a volume, and of which nothing else is on record.
-    pub(super) fn undescribed(&self, volume: ImageId) -> SortedSet<LossId> {
+    pub(super) fn undescribed(&self, volume: ImageId) -> BTreeSet<LossId> {
         if self.is_undecodable() {
-            return SortedSet::from([UNDECODABLE]);
+            return BTreeSet::from([UNDECODABLE]);
         }
 
         let indexed = self.index.get().into_iter().flat_map(|index| &index.hit);
-        let mut ids: SortedSet<LossId> =
+        let mut ids: BTreeSet<LossId> =
             indexed.filter(|(_, hit)| hit.contains(&volume)).map(|(id, _)| *id).collect();
         for accepted in self.accepted().iter().filter(|accepted| accepted.volumes.contains_key(&volume)) {
             ids.remove(&accepted.loss.id());
@@ -127,7 +127,7 @@ impl KnownLosses {
     }
 
     /// The volumes that any loss is on record for.
-    pub fn volumes(&self) -> SortedSet<ImageId> {
+    pub fn volumes(&self) -> BTreeSet<ImageId> {
         let LossIndex { hit, marked } = self.index();
         hit.into_values().flatten().chain(marked).collect()
     }

@@ -1,8 +1,8 @@
 //! The committed document is today's, and keeps what was released. `DRYSTONE_BLESS=1` writes the first, and `make surface` adds to the second.
 
 use super::document;
-use collections::SortedSet;
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 fn file(path: &str) -> PathBuf {
@@ -21,7 +21,7 @@ fn the_committed_document_is_that_of_the_routes() {
 }
 
 /// What a program may rely on in a schema, a line each. A request may take more, and need less; an answer may have more.
-fn promises(place: &str, schema: &Value, is_request: bool, lines: &mut SortedSet<String>) {
+fn promises(place: &str, schema: &Value, is_request: bool, lines: &mut BTreeSet<String>) {
     let listed = |key: &str| {
         schema
             .get(key)
@@ -59,8 +59,8 @@ fn promises(place: &str, schema: &Value, is_request: bool, lines: &mut SortedSet
     }
 }
 
-fn surface(document: &Value) -> SortedSet<String> {
-    let mut lines = SortedSet::new();
+fn surface(document: &Value) -> BTreeSet<String> {
+    let mut lines = BTreeSet::new();
     for (name, schema) in document["components"]["schemas"].as_object().unwrap() {
         promises(name, schema, false, &mut lines);
     }
@@ -96,10 +96,10 @@ fn surface(document: &Value) -> SortedSet<String> {
 }
 
 /// What is gone, and what a released route newly requires.
-fn broken(released: &SortedSet<String>, now: &SortedSet<String>) -> Vec<String> {
+fn broken(released: &BTreeSet<String>, now: &BTreeSet<String>) -> Vec<String> {
     let route = |line: &str| line.splitn(3, ' ').take(2).collect::<String>();
-    let routes = SortedSet::from_iter(released.iter().map(|line| route(line)));
-    let fields = SortedSet::from_iter(released.iter().filter_map(|line| Some(line.split_once('!')?.0)));
+    let routes = BTreeSet::from_iter(released.iter().map(|line| route(line)));
+    let fields = BTreeSet::from_iter(released.iter().filter_map(|line| Some(line.split_once('!')?.0)));
     let is_gone = |line: &&String| !now.contains(*line) && !now.contains(&line.replace(['!', '?'], ""));
     let is_demanded = |line: &&String| {
         line.split_once('!').is_some_and(|(field, _)| !fields.contains(field))
@@ -112,7 +112,7 @@ fn broken(released: &SortedSet<String>, now: &SortedSet<String>) -> Vec<String> 
 fn what_was_released_stays() {
     let path = file("../../cli/tests/released/api.txt");
     let mut document = document(&crate::routes::all());
-    let released = SortedSet::from_iter(std::fs::read_to_string(&path).unwrap().lines().map(str::to_owned));
+    let released = BTreeSet::from_iter(std::fs::read_to_string(&path).unwrap().lines().map(str::to_owned));
     let now = surface(&document);
     assert_eq!(broken(&released, &now), [""; 0]);
     if std::env::var_os("DRYSTONE_WRITE_SURFACE").is_some() {

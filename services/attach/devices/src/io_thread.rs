@@ -4,9 +4,9 @@ use crate::memory::Mapping;
 use crate::table::Table;
 use attach_nbd::Attach;
 use client::{AdminDone, AdminTicket, ClientCore};
-use collections::SortedMap;
 use reactor::backend::{CoreError, ForeignCore};
 use reactor::{Env, Mono, Service};
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ pub(crate) struct Scope<'a> {
     pub env: &'a mut dyn Env,
     pub table: &'a mut Table,
     /// What is done with the results of openings and metadata requests.
-    pub asked: &'a mut SortedMap<AdminTicket, OnResult>,
+    pub asked: &'a mut BTreeMap<AdminTicket, OnResult>,
 }
 
 /// What a control thread asks for. It waits for the result, or ends, so few are ever queued.
@@ -46,7 +46,7 @@ pub struct IoLoop<S: Service> {
     table: Table,
     /// One entry for each part.
     registered: Vec<Arc<Mapping>>,
-    asked: SortedMap<AdminTicket, OnResult>,
+    asked: BTreeMap<AdminTicket, OnResult>,
     commands: Commands,
     next_tick: Mono,
     /// There may be work that will wake nobody.
@@ -59,7 +59,7 @@ impl<S: Service + AsMut<Attach>> IoLoop<S> {
             core,
             table: Table::new().map_err(CoreError::Waker)?,
             registered: Vec::new(),
-            asked: SortedMap::new(),
+            asked: BTreeMap::new(),
             commands,
             next_tick: Mono(0),
             must_turn: true,

@@ -1,8 +1,8 @@
 //! Finding the snapshots that a client names in dirty bitmap contexts: the image's number first, then each name.
 
 use crate::limits::LIST_MAX;
-use collections::SortedMap;
 use placement::{key, layers};
+use std::collections::BTreeMap;
 use wire::control::{KeyValue, MetaRequest};
 use wire::{ImageId, Layer};
 
@@ -13,13 +13,13 @@ pub struct Lookup {
     /// Names yet to be asked for; the empty one stands for all.
     wanted: Vec<String>,
     pub(crate) image: Option<ImageId>,
-    pub(crate) found: SortedMap<Layer, String>,
+    pub(crate) found: BTreeMap<Layer, String>,
 }
 
 impl Lookup {
     pub(crate) fn new(export: &str, wanted: Vec<String>) -> Self {
         let name = export.split_once('@').map_or(export, |(image, _)| image).to_owned();
-        Self { name, wanted, image: None, found: SortedMap::new() }
+        Self { name, wanted, image: None, found: BTreeMap::new() }
     }
 
     /// What is to be asked next, unless the search is over.

@@ -2,7 +2,7 @@
 //! changes. Only handshakes look here.
 
 use client::Pin;
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// Names from which on those without a connection are forgotten. Until then a name keeps its thread, which may still be giving the
@@ -28,7 +28,7 @@ impl Route {
 #[derive(Clone)]
 pub struct Routes {
     threads: usize,
-    by_name: Arc<Mutex<SortedMap<String, Route>>>,
+    by_name: Arc<Mutex<BTreeMap<String, Route>>>,
 }
 
 impl Routes {

@@ -23,12 +23,11 @@ use crate::transmission::{Piece, Progress, Transmission};
 use client::{
     AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, OpenMode, Options, Pin, UserHistory,
 };
-use collections::SortedMap;
 use devices::ForDevices;
 use placement::key;
 use reactor::{CloseReason, ConnId, Env, Event, Framing, Mono, NetError, Service, Token};
 use secured::TLS_LISTENER;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use storage::Attached;
 use wire::control::{KeyValue, MetaReply};
@@ -112,9 +111,9 @@ pub struct Attach {
     client: ClientCore,
     mode: OpenMode,
     peers: Vec<Option<Box<Peer>>>,
-    places: SortedMap<ConnId, u16>,
+    places: BTreeMap<ConnId, u16>,
     /// Who asked for an image, for the list of them, or for snapshots.
-    asked: SortedMap<AdminTicket, ConnId>,
+    asked: BTreeMap<AdminTicket, ConnId>,
     /// Places that something has happened to.
     dirty: VecDeque<u16>,
     /// Places whose requests found no room.
@@ -142,8 +141,8 @@ impl Attach {
             client,
             mode,
             peers: Vec::new(),
-            places: SortedMap::new(),
-            asked: SortedMap::new(),
+            places: BTreeMap::new(),
+            asked: BTreeMap::new(),
             dirty: VecDeque::new(),
             stalled: Vec::new(),
             armed: None,

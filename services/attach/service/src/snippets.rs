@@ -351,7 +351,7 @@ mod tests {
         assert_eq!(node_name("vm1"), "disk-vm1");
         let long = "x".repeat(400);
         let odd = ["Büro", "Bäro", "a b", "ab", &long, &format!("{long}y")];
-        let names: collections::SortedSet<String> = odd.iter().map(|name| node_name(name)).collect();
+        let names: std::collections::BTreeSet<String> = odd.iter().map(|name| node_name(name)).collect();
         assert_eq!(names.len(), odd.len());
         assert!(names.iter().all(|name| name.len() <= NODE_NAME_MAX && name.is_ascii()));
     }

@@ -3,8 +3,8 @@
 use super::layout::pinned_cpus;
 use super::{Finding, Host};
 use crate::layout::parse_cpu_list;
-use collections::SortedSet;
 use meta::txn::counted;
+use std::collections::BTreeSet;
 
 /// A card with fewer interrupts has too few queues to spread.
 const SPREAD_INTERRUPTS_MIN: usize = 4;
@@ -48,7 +48,7 @@ fn interrupts(host: &Host, card: &str) -> Option<Finding> {
 
     let data_cpus = pinned_cpus(host);
     let on_data_cores = targets.iter().filter(|cpu| data_cpus.contains(cpu)).count();
-    let cpus = SortedSet::from_iter(&targets).len();
+    let cpus = BTreeSet::from_iter(&targets).len();
     let found = format!(
         "{card} has {} on {}, {on_data_cores} of them on data cores",
         targets.len(),

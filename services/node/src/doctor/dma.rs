@@ -3,15 +3,15 @@
 use super::drives::is_namespace;
 use super::{Finding, Host};
 use admin_cluster::units::ByteSize;
-use collections::SortedMap;
 use meta::txn::some_of;
 use reactor::backend::TransferLimits;
+use std::collections::BTreeMap;
 use support_os::kernel::read_trimmed;
 
 /// The largest read or write that each NVMe drive gets in one command; nothing without such drives.
 pub(super) fn largest_transfer(host: &Host) -> Option<Finding> {
     const CHECK: &str = "largest transfer";
-    let mut by_bytes = SortedMap::<usize, Vec<String>>::new();
+    let mut by_bytes = BTreeMap::<usize, Vec<String>>::new();
     for drive in host.names("sys/block").into_iter().filter(|name| is_namespace(name)) {
         let number = |name: &str| host.text(&format!("sys/block/{drive}/queue/{name}"))?.parse().ok();
         if let Some((kib, segments)) = number("max_sectors_kb").zip(number("max_segments")) {

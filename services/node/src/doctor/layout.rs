@@ -2,9 +2,9 @@
 
 use super::{Finding, Host};
 use crate::layout::{NumaNode, Processors, parse_cpu_list};
-use collections::SortedSet;
 use meta::txn::counted;
 use reactor::backend::Cpu;
+use std::collections::BTreeSet;
 
 const FIX: &str = "leave node.cores and node.cpus out, or name one CPU of each physical core near the drives in node.cpus \
                    (`lscpu -e` lists them)";
@@ -35,7 +35,7 @@ pub(super) fn cores(host: &Host) -> Finding {
         counted(available, "CPU", "CPUs"),
     );
 
-    let physical: SortedSet<usize> =
+    let physical: BTreeSet<usize> =
         pinned.iter().map(|cpu| host.processors.cpu(*cpu).physical_core).collect();
     if physical.len() < pinned.len() {
         Finding::note(CHECK, found, "data cores that share a physical core slow each other down", FIX)
@@ -49,8 +49,7 @@ pub(super) fn cores(host: &Host) -> Finding {
 /// Whether slices are served on the NUMA node of their drive.
 pub(super) fn numa(host: &Host) -> Finding {
     const CHECK: &str = "NUMA";
-    let nodes: SortedSet<NumaNode> =
-        host.processors.online.values().filter_map(|cpu| cpu.numa_node).collect();
+    let nodes: BTreeSet<NumaNode> = host.processors.online.values().filter_map(|cpu| cpu.numa_node).collect();
     if nodes.len() < 2 {
         return Finding::ok(CHECK, "one node");
     }

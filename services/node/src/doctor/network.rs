@@ -10,7 +10,7 @@ const NAMES_MAX: usize = 4;
 /// The MTUs of the interfaces that are up; nothing where none is.
 pub(super) fn mtu(host: &Host) -> Option<Finding> {
     const CHECK: &str = "network MTU";
-    let mut by_mtu = collections::SortedMap::<u32, Vec<String>>::new();
+    let mut by_mtu = std::collections::BTreeMap::<u32, Vec<String>>::new();
     for name in host.names("sys/class/net").into_iter().filter(|name| name != "lo") {
         let read = |file: &str| host.text(&format!("sys/class/net/{name}/{file}"));
         if matches!(read("operstate").as_deref(), Some("up" | "unknown"))

@@ -2,10 +2,10 @@
 
 use crate::disks::{self, DEFAULT_SLICES, class};
 use crate::mapper::Block;
-use collections::SortedMap;
 use engine_store::DiskSuper;
 use reactor::backend::allowed_cpus;
 use rustix::thread::CpuSet;
+use std::collections::BTreeMap;
 use std::path::Path;
 use support_os::kernel::read_trimmed;
 
@@ -32,7 +32,7 @@ pub struct LogicalCpu {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Processors {
     /// All that are online, by number.
-    pub online: SortedMap<usize, LogicalCpu>,
+    pub online: BTreeMap<usize, LogicalCpu>,
     /// Those in the process's cpuset and affinity mask, ascending.
     pub allowed: Vec<usize>,
     /// The time that its cgroup may use, in whole CPUs.
@@ -52,18 +52,18 @@ impl Processors {
     }
 }
 
-fn online_cpus(root: &Path) -> SortedMap<usize, LogicalCpu> {
+fn online_cpus(root: &Path) -> BTreeMap<usize, LogicalCpu> {
     let system = root.join("sys/devices/system");
     let list = |path: &str| parse_cpu_list(&read_trimmed(&system, path).unwrap_or_default());
 
-    let mut numa_nodes = SortedMap::new();
+    let mut numa_nodes = BTreeMap::new();
     for node in list("node/online") {
         for cpu in list(&format!("node/node{node}/cpulist")) {
             numa_nodes.insert(cpu, NumaNode(node));
         }
     }
 
-    let mut online = SortedMap::new();
+    let mut online = BTreeMap::new();
     for cpu in list("cpu/online") {
         let siblings = list(&format!("cpu/cpu{cpu}/topology/thread_siblings_list"));
         let physical_core = siblings.first().copied().unwrap_or(cpu);

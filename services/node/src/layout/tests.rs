@@ -118,14 +118,14 @@ fn cores_stay_even_wherever_drives_are_and_whenever_they_come() {
 fn a_core_has_slices_of_two_numbers_at_most_where_each_drive_has_a_core() {
     for nodes in [vec![0; 3], vec![0; 6], vec![0; 12], [0, 1].repeat(4), [0, 1].repeat(6)] {
         let drives = ssds(&nodes);
-        let mut numbers: SortedMap<u16, SortedSet<usize>> = SortedMap::new();
+        let mut numbers: BTreeMap<u16, BTreeSet<usize>> = BTreeMap::new();
         for owners in Layout::plan(DEFAULT, &machine(2, 32), &drives).deal(&drives) {
             for (number, core) in owners.into_iter().enumerate() {
                 numbers.entry(core).or_default().insert(number);
             }
         }
 
-        let most = numbers.values().map(SortedSet::len).max().unwrap();
+        let most = numbers.values().map(BTreeSet::len).max().unwrap();
         assert_eq!(most, if drives.len() == 3 { 4 } else { 2 }, "{nodes:?}: {numbers:?}");
     }
 }

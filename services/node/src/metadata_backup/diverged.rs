@@ -4,8 +4,8 @@ use super::Backup;
 use super::daily::{kept_in, write_private};
 use crate::Error;
 use admin_cluster::error::at;
-use collections::SortedSet;
 use engine_control::{ControlStatus, MetaCopy};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -21,9 +21,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Saves and watches those files, on a thread because their drive may hang.
 pub struct DivergedFiles {
     dir: PathBuf,
-    worker: Option<JoinHandle<SortedSet<PathBuf>>>,
+    worker: Option<JoinHandle<BTreeSet<PathBuf>>>,
     /// The files that the last worker has found and offered to the control core.
-    known: Option<SortedSet<PathBuf>>,
+    known: Option<BTreeSet<PathBuf>>,
     due: Deadline,
 }
 
@@ -51,7 +51,7 @@ impl DivergedFiles {
     }
 }
 
-fn update(dir: &Path, known: &SortedSet<PathBuf>, status: &ControlStatus) -> SortedSet<PathBuf> {
+fn update(dir: &Path, known: &BTreeSet<PathBuf>, status: &ControlStatus) -> BTreeSet<PathBuf> {
     if let Some(copy) = status.diverged() {
         match save(dir, &copy) {
             Ok(()) => status.saved_diverged(),
@@ -62,7 +62,7 @@ fn update(dir: &Path, known: &SortedSet<PathBuf>, status: &ControlStatus) -> Sor
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
     let names = names.filter(|name| name.starts_with(FILE_PREFIX) && name.ends_with(FILE_SUFFIX));
-    let files = SortedSet::from_iter(names.map(|name| dir.join(name)));
+    let files = BTreeSet::from_iter(names.map(|name| dir.join(name)));
 
     for file in files.difference(known) {
         match super::read_file(file) {

@@ -4,13 +4,13 @@
 use super::daily::{keep_daily, kept_in};
 use crate::disks::OwnDisk;
 use crate::note::{self, Note};
-use collections::SortedMap;
 use engine::ToControl;
 use engine_control::ControlStatus;
 use engine_control::Thresholds;
 use engine_control::keeper::{
     CatalogueJob, CopyKeeper, JournaledState, KeeperTask, NodeCatalogue, StatePacker, WriteOutcome,
 };
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
@@ -34,7 +34,7 @@ struct DiskPlace {
 /// Where this process has opened its disks. The metadata cannot tell: until the node has opened its slices and registered, that has the
 /// names of the boot before.
 #[derive(Clone, Default)]
-pub struct OpenedAt(Arc<Mutex<SortedMap<DiskUuid, DiskPlace>>>);
+pub struct OpenedAt(Arc<Mutex<BTreeMap<DiskUuid, DiskPlace>>>);
 
 impl OpenedAt {
     /// A disk has been opened.

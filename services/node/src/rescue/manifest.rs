@@ -1,7 +1,7 @@
 //! The manifest of a rescued tree: one line of JSON for each file of which the tree does not tell everything.
 
-use collections::SortedMap;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use volume::Range;
 use volume::extract::{Metadata, Permissions};
 
@@ -35,8 +35,8 @@ pub struct Line {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub lost: Vec<Range>,
     /// What was not applied to the file.
-    #[serde(skip_serializing_if = "SortedMap::is_empty")]
-    pub properties: SortedMap<String, String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub properties: BTreeMap<String, String>,
 }
 
 impl Line {

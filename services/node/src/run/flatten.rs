@@ -8,10 +8,10 @@ use admin_cluster::cluster::{Cluster, OpenImage};
 use admin_cluster::data::footprint::{FootprintScan, bytes_of};
 use admin_cluster::family::Progress;
 use client::{IoError, Op, OpenMode};
-use collections::SortedMap;
 use meta::txn::clones;
 use placement::Image;
 use placement::trouble::Stall;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 use support_os::deadline::Deadline;
@@ -35,7 +35,7 @@ pub(super) fn run(work: &Work, cluster: &mut Cluster, image: &Image) -> Result<O
     };
     let (open, room) =
         (cluster.open_exactly(image, OpenMode::Maintenance)?, Room::read(cluster, &work.ledger, image)?);
-    let mut pass = Pass { work, image, open, room, in_flight: SortedMap::new(), lost: None, is_full: false };
+    let mut pass = Pass { work, image, open, room, in_flight: BTreeMap::new(), lost: None, is_full: false };
     // Whether the last obstacle is still there costs far less to find out than another scan.
     if let Some(stall @ (Stall::Full | Stall::Lost { .. })) = work.stall(cluster)? {
         let stays = match stall {
@@ -62,7 +62,7 @@ struct Pass<'a> {
     image: &'a Image,
     open: OpenImage,
     room: Room,
-    in_flight: SortedMap<u64, Grant>,
+    in_flight: BTreeMap<u64, Grant>,
     /// The first object that has a lost block, and how many have.
     lost: Option<(u64, u64)>,
     is_full: bool,

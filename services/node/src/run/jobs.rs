@@ -10,11 +10,11 @@ use admin_cluster::cluster::{Cluster, Contact};
 use admin_cluster::context::Bar;
 use admin_cluster::data::transfer::TransferOptions;
 use admin_cluster::users::{self, QueryScope};
-use collections::SortedMap;
 use engine_control::StatusInner;
 use placement::trouble::{Job, Stall};
 use placement::{Access, Image, ImageState, key};
 use reactor::{Backoff, Mono};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use support_os::Stop;
 use support_os::supervised::{SupervisedThread, ThreadFailure};
@@ -34,7 +34,7 @@ const SHRINK_DEPTH: usize = 16;
 
 #[derive(Default)]
 pub(super) struct Workers {
-    workers: SortedMap<(ImageId, Job), Worker>,
+    workers: BTreeMap<(ImageId, Job), Worker>,
     ledger: Ledger,
 }
 

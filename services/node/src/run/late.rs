@@ -2,11 +2,11 @@
 
 use crate::layout::{Drive, Layout};
 use crate::{Error, disks};
-use collections::SortedMap;
 use engine::msg::OpenedDisk;
 use engine::{MeshMessage, SliceConfig, ToControl};
 use placement::{Disk, Slice};
 use reactor::backend::{LATE_DISKS_MAX, LateDisks, Poster};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
@@ -50,7 +50,7 @@ impl LatePlan {
         let entries = &disk.superblock.slices;
         let drive = Drive::of(path, &disk.superblock);
         let owners = self.layout.lock().unwrap_or_else(PoisonError::into_inner).deal(&[drive]);
-        let mut slices: SortedMap<CoreId, Vec<SliceConfig>> = SortedMap::new();
+        let mut slices: BTreeMap<CoreId, Vec<SliceConfig>> = BTreeMap::new();
         let mut published = Vec::new();
         for (entry, core) in entries.iter().zip(owners.concat()) {
             slices

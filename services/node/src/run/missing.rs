@@ -8,9 +8,9 @@ use crate::error::DiskProblem;
 use crate::mapper::{is_drive_name, unclaimed_drives};
 use crate::{Error, disks};
 use admin_cluster::cluster::Cluster;
-use collections::SortedMap;
 use placement::{Live, Node, key};
 use reactor::backend::{DiskFile, DiskOpenError};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
@@ -77,7 +77,7 @@ pub fn look_for(disks: impl IntoIterator<Item = MissingDisk>, node: NodeId, cont
 
 /// The host's block devices by path and `diskseq`, with the Drystone disk on each. Each is read once, so that drives may sleep.
 #[derive(Default)]
-struct Drives(SortedMap<(PathBuf, String), Option<DiskUuid>>);
+struct Drives(BTreeMap<(PathBuf, String), Option<DiskUuid>>);
 
 impl Drives {
     /// Takes disks of the node's record that it runs without; returns how many those were. The `hung` drives are not read.

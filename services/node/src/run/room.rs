@@ -5,9 +5,9 @@
 
 use admin_cluster::Error;
 use admin_cluster::cluster::Cluster;
-use collections::{SortedMap, SortedSet};
 use meta::txn::forecast::NodeReports;
 use placement::{Image, ImagePools, Settings, key, pg_of};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use support_os::deadline::Stopwatch;
 use wire::{ImageId, ObjectId, PoolId, SliceId};
@@ -26,7 +26,7 @@ const IN_FLIGHT: u64 = u64::MAX;
 pub(super) struct Ledger {
     start: Stopwatch,
     /// Bytes by slice, and by the second in which they were done.
-    written: Arc<Mutex<SortedMap<(SliceId, u64), u64>>>,
+    written: Arc<Mutex<BTreeMap<(SliceId, u64), u64>>>,
 }
 
 impl Default for Ledger {
@@ -40,7 +40,7 @@ impl Ledger {
         self.start.elapsed().as_secs()
     }
 
-    fn lock(&self) -> MutexGuard<'_, SortedMap<(SliceId, u64), u64>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<(SliceId, u64), u64>> {
         self.written.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -80,11 +80,11 @@ pub(super) struct Room {
     read_at: u64,
     percent: u8,
     /// The slices of each placement group.
-    members: SortedMap<PoolId, Vec<Vec<SliceId>>>,
+    members: BTreeMap<PoolId, Vec<Vec<SliceId>>>,
     /// Used and usable bytes of those that are up.
-    use_of: SortedMap<SliceId, (u64, u64)>,
+    use_of: BTreeMap<SliceId, (u64, u64)>,
     /// Those that would be written and have not reported since they were opened. They may be full.
-    silent: SortedSet<SliceId>,
+    silent: BTreeSet<SliceId>,
 }
 
 impl Room {
@@ -95,7 +95,7 @@ impl Room {
         let keys = cluster.keys(&prefixes)?;
 
         let mut records = Vec::new();
-        let mut members: SortedMap<PoolId, Vec<Vec<SliceId>>> = SortedMap::new();
+        let mut members: BTreeMap<PoolId, Vec<Vec<SliceId>>> = BTreeMap::new();
         for pool in image.pools().iter() {
             for record in keys.all::<placement::PgRecord>(&key::pgs_of(pool))? {
                 members.entry(pool).or_default().push(Vec::from_iter(record.slices()));
@@ -105,7 +105,7 @@ impl Room {
 
         let reports = NodeReports::of(&keys)?;
         let open = reports.slices().filter(|(_, stat)| stat.is_open() && stat.size_bytes > 0);
-        let all = SortedMap::from_iter(open.map(|(slice, stat)| (slice, (stat.used_bytes, stat.size_bytes))));
+        let all = BTreeMap::from_iter(open.map(|(slice, stat)| (slice, (stat.used_bytes, stat.size_bytes))));
         // A placement group that is down may come back with any of its slices.
         let will_write = |record: &placement::PgRecord| match record.acting.is_empty() {
             true => Vec::from_iter(record.slices()),

@@ -8,9 +8,9 @@
 
 use crate::peers::Peers;
 use crate::{Bug, HAND_OVER_MS, Host, LEASE_MS, RENEW_MS, Record, StepContext, Ticket};
-use collections::SortedMap;
 use placement::files::{ADDRESS_HOLDER, Network};
 use reactor::Mono;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use wire::Revision;
 use wire::control::{Compare, MetaRequest, Write};
@@ -73,7 +73,7 @@ pub(crate) struct AddressElection {
     candidacy: Candidacy,
     outranked_since: Option<Mono>,
     /// When each claim in flight was sent. Those older than a lease are dropped.
-    claims: SortedMap<Ticket, Mono>,
+    claims: BTreeMap<Ticket, Mono>,
     claim_at: Mono,
     is_granted: bool,
     /// How often the address was added or renewed; 0 while it is not on this host.

@@ -6,8 +6,8 @@
 //! Invariant: eviction leaves at least `warm_max` leaders, so it never makes room for the cache to be filled again.
 
 use crate::{Activity, Bounds, Bug, Host, StepContext};
-use collections::SortedMap;
 use reactor::Mono;
+use std::collections::BTreeMap;
 use wire::ImageId;
 
 struct CachedLeader {
@@ -19,7 +19,7 @@ struct CachedLeader {
 pub(crate) struct LeaderCache {
     bounds: Bounds,
     /// The leaders that were started and have not ended.
-    leaders: SortedMap<ImageId, CachedLeader>,
+    leaders: BTreeMap<ImageId, CachedLeader>,
     starts: u64,
 }
 
@@ -27,7 +27,7 @@ impl LeaderCache {
     pub(crate) fn new(mut bounds: Bounds) -> Self {
         // The last slot is for a volume that is needed.
         bounds.warm_max = bounds.warm_max.min(bounds.leaders_max.saturating_sub(1));
-        Self { bounds, leaders: SortedMap::new(), starts: 0 }
+        Self { bounds, leaders: BTreeMap::new(), starts: 0 }
     }
 
     pub(crate) fn volumes(&self) -> Vec<ImageId> {

@@ -6,22 +6,22 @@
 //! migrated for a grace period after those times, except for new volumes, which no absent service has ever led.
 
 use crate::{Bug, Record, StepContext};
-use collections::SortedMap;
 use meta::services::FIRST_FORMAT;
 use placement::files::Kind;
 use reactor::{Mono, Planted};
+use std::collections::BTreeMap;
 use wire::ImageId;
 
 #[derive(Default)]
 pub(crate) struct FormatGate {
     grace_ms: u64,
     /// Until when each format that was seen is a limit.
-    limits: SortedMap<(Kind, u32), Mono>,
+    limits: BTreeMap<(Kind, u32), Mono>,
     /// Until when a service that left unseen may come back.
     unsure_until: Mono,
     /// Until when each volume counts as new.
-    new_until: SortedMap<ImageId, Mono>,
-    allowed: SortedMap<ImageId, u32>,
+    new_until: BTreeMap<ImageId, Mono>,
+    allowed: BTreeMap<ImageId, u32>,
 }
 
 impl FormatGate {

@@ -7,9 +7,9 @@ use crate::cache::LeaderCache;
 use crate::standing::{Cost, Standing};
 use crate::visits::{Leadership, Visits};
 use crate::{Bounds, Bug, Host, Record, STEP_MS, StepContext, Volume};
-use collections::SortedMap;
 use placement::files::{Kind, LEADS_MAX, service_key};
 use reactor::{Backoff, Mono, Retry};
+use std::collections::BTreeMap;
 use wire::ImageId;
 
 /// How long a service waits for each one that is less busy, in milliseconds.
@@ -44,13 +44,13 @@ pub(crate) struct LeaderElection {
     cache: LeaderCache,
     visits: Visits,
     /// When each volume without a holder is tried.
-    due: SortedMap<ImageId, Mono>,
+    due: BTreeMap<ImageId, Mono>,
     /// The volumes for which this service has given way lately.
-    handovers: SortedMap<ImageId, Retry>,
+    handovers: BTreeMap<ImageId, Retry>,
     /// In the last step a volume was left without a leader, although the cache had room for it.
     has_declined: bool,
     /// A failure stays until some service leads the volume, or this one no longer tries it.
-    pub failures: SortedMap<ImageId, String>,
+    pub failures: BTreeMap<ImageId, String>,
 }
 
 fn is_eligible(volume: &Volume) -> bool {
@@ -63,10 +63,10 @@ impl LeaderElection {
             leaders_max: bounds.leaders_max,
             cache: LeaderCache::new(bounds),
             visits: Visits::new(bounds.visit_retry_ms),
-            due: SortedMap::new(),
-            handovers: SortedMap::new(),
+            due: BTreeMap::new(),
+            handovers: BTreeMap::new(),
             has_declined: false,
-            failures: SortedMap::new(),
+            failures: BTreeMap::new(),
         }
     }
 
@@ -277,7 +277,7 @@ impl LeaderElection {
     /// On a sound network all releases compute the same order.
     fn rank(&self, image: ImageId, kind: Kind, context: &StepContext<'_>) -> Rank {
         let peers = context.peers;
-        let rank_key = |key: &str, record: &Record, failures: &SortedMap<ImageId, String>| RankKey {
+        let rank_key = |key: &str, record: &Record, failures: &BTreeMap<ImageId, String>| RankKey {
             has_failed: failures.contains_key(&image),
             cost: Standing::of(record, image, peers).cost,
             volumes_led: peers.volumes_led(&record.service.host),

@@ -28,13 +28,13 @@ pub use planted::Bug;
 pub use tickles::{Connection, TickleHost, Tickles};
 
 use address::AddressElection;
-use collections::SortedMap;
 use formats::FormatGate;
 use leaders::LeaderElection;
 use peers::Peers;
 use placement::files::{FsOptions, Kind, Network, service_key};
 use reactor::session::{LeaseHolder, LeaseTerms, Renewal, RenewalTicket, usable_ms};
 use reactor::{Mono, Planted};
+use std::collections::BTreeMap;
 use wire::control::{KeyValue, MetaReply, MetaRequest, Write};
 use wire::{ImageId, SessionId};
 
@@ -104,7 +104,7 @@ pub struct Activity {
 }
 
 /// All volumes outside the trash.
-pub type Volumes = SortedMap<ImageId, Volume>;
+pub type Volumes = BTreeMap<ImageId, Volume>;
 
 /// What all decisions of one step are based on.
 struct StepContext<'a> {
@@ -130,7 +130,7 @@ pub struct Election {
     /// Whether the lease was valid at the last step. `None` until it has been granted.
     had_lease: Option<bool>,
     /// The renewals in flight. Those that are too old to extend the lease are dropped.
-    renewals: SortedMap<Ticket, RenewalTicket>,
+    renewals: BTreeMap<Ticket, RenewalTicket>,
     /// The deadline of the handover, once the service stops.
     leave_by: Option<Mono>,
     planted: Planted<Bug>,
@@ -144,7 +144,7 @@ impl Election {
             leaders: LeaderElection::new(bounds),
             formats: FormatGate::new(migrate_after_ms),
             address: AddressElection::default(),
-            renewals: SortedMap::new(),
+            renewals: BTreeMap::new(),
             lease: LeaseHolder::new(session.0, LeaseTerms { ttl_ms: LEASE_MS, renew_ms: RENEW_MS }),
             had_lease: None,
             leave_by: None,

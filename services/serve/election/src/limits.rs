@@ -1,11 +1,11 @@
 //! What a volume's leader is told of its quotas and of the room in its pools.
 
-use collections::{SortedMap, SortedSet};
 use meta::txn::forecast::NodeReports;
 use meta::view::View;
 use placement::files::FsOptions;
 use placement::{EVICTION_GRACE_MS, Image};
 use reactor::Mono;
+use std::collections::{BTreeMap, BTreeSet};
 use volume::Limits;
 use wire::{PoolId, SliceId};
 
@@ -15,13 +15,13 @@ const ALL_PERCENT: u64 = 100;
 /// for that. A leader that refused them itself would give errors that disks do not get.
 #[derive(Default)]
 pub struct FullSlices {
-    since: SortedMap<SliceId, Mono>,
+    since: BTreeMap<SliceId, Mono>,
     /// Those that no eviction is expected for.
-    refusing: SortedSet<SliceId>,
+    refusing: BTreeSet<SliceId>,
 }
 
 impl FullSlices {
-    pub fn follow(&mut self, full: SortedSet<SliceId>, may_evict: bool, now: Mono) {
+    pub fn follow(&mut self, full: BTreeSet<SliceId>, may_evict: bool, now: Mono) {
         self.since.retain(|slice, _| full.contains(slice));
         self.refusing = full;
         self.refusing.retain(|slice| {
@@ -59,7 +59,7 @@ impl FullSlices {
 }
 
 /// Whether a pool writes to one of these slices.
-pub fn is_pool_full(view: &View, pool: PoolId, full_slices: &SortedSet<SliceId>) -> bool {
+pub fn is_pool_full(view: &View, pool: PoolId, full_slices: &BTreeSet<SliceId>) -> bool {
     let mut acting_slices = view.pgs_of_pool(pool).flat_map(|(_, pg)| pg.record.acting.iter());
     !full_slices.is_empty() && acting_slices.any(|slice| full_slices.contains(slice))
 }
@@ -70,7 +70,7 @@ fn reserve_free_bytes(view: &View, reports: &NodeReports, image: &Image) -> Opti
     let names_pool = image.pools().at(0);
 
     let slices_of_pool = view.pgs_of_pool(names_pool).flat_map(|(_, pg)| pg.record.acting.iter().copied());
-    let slices_of_pool = SortedSet::from_iter(slices_of_pool);
+    let slices_of_pool = BTreeSet::from_iter(slices_of_pool);
     let with_names =
         reports.slices().filter(|(slice, stat)| slices_of_pool.contains(slice) && stat.size_bytes > 0);
     with_names
@@ -84,9 +84,9 @@ mod tests {
 
     #[test]
     fn a_full_slice_refuses_at_once_unless_it_may_evict() {
-        let full = SortedSet::from([SliceId(1)]);
+        let full = BTreeSet::from([SliceId(1)]);
         let mut slices = FullSlices::default();
-        let mut refuses = |full: &SortedSet<SliceId>, may_evict, ms| {
+        let mut refuses = |full: &BTreeSet<SliceId>, may_evict, ms| {
             slices.follow(full.clone(), may_evict, Mono(0).plus_ms(ms));
             !slices.refusing.is_empty()
         };
@@ -95,7 +95,7 @@ mod tests {
         assert!(!refuses(&full, true, EVICTION_GRACE_MS - 1));
         assert!(refuses(&full, true, EVICTION_GRACE_MS));
 
-        assert!(!refuses(&SortedSet::new(), true, 2 * EVICTION_GRACE_MS));
+        assert!(!refuses(&BTreeSet::new(), true, 2 * EVICTION_GRACE_MS));
         assert!(!refuses(&full, true, 3 * EVICTION_GRACE_MS), "it has become full again");
     }
 }

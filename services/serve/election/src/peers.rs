@@ -1,11 +1,11 @@
 //! What the watch has shown of services, holds and the service address. It may be out of date at any moment.
 
 use crate::Record;
-use collections::{SortedMap, SortedSet};
 use placement::files::{self, Leader, Network};
 use placement::key;
 use placement::stalls::{CLIENT_STALLS, ClientMiss, MissTarget, NodeStalls};
 use serde::de::DeserializeOwned;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::KeyValue;
 use wire::{ImageId, Revision, SessionId};
 
@@ -14,14 +14,14 @@ pub(crate) struct Peers {
     /// This service's own record.
     pub published: Option<Record>,
     /// The records of the other services, by key.
-    pub others: SortedMap<String, Record>,
-    pub leader_hosts: SortedMap<ImageId, String>,
+    pub others: BTreeMap<String, Record>,
+    pub leader_hosts: BTreeMap<ImageId, String>,
     pub address: Option<Network>,
     /// The key that names the holder of the address.
     pub claim: Option<KeyValue>,
-    hold_keys: SortedSet<String>,
+    hold_keys: BTreeSet<String>,
     /// What the clients of each node miss, by the key of its record.
-    misses: SortedMap<String, Vec<ClientMiss>>,
+    misses: BTreeMap<String, Vec<ClientMiss>>,
 }
 
 /// A record that this release cannot read counts as absent.
@@ -29,7 +29,7 @@ fn parse<T: DeserializeOwned>(item: Option<&KeyValue>) -> Option<T> {
     serde_json::from_str(&item?.value).ok()
 }
 
-fn insert_or_remove<K: Ord, V>(map: &mut SortedMap<K, V>, key: K, value: Option<V>) {
+fn insert_or_remove<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
     match value {
         Some(value) => map.insert(key, value),
         None => map.remove(&key),
@@ -41,12 +41,12 @@ impl Peers {
         Self {
             session,
             published: None,
-            others: SortedMap::new(),
-            leader_hosts: SortedMap::new(),
+            others: BTreeMap::new(),
+            leader_hosts: BTreeMap::new(),
             address: None,
             claim: None,
-            hold_keys: SortedSet::new(),
-            misses: SortedMap::new(),
+            hold_keys: BTreeSet::new(),
+            misses: BTreeMap::new(),
         }
     }
 

@@ -7,8 +7,8 @@
 
 use crate::Record;
 use crate::peers::Peers;
-use collections::SortedSet;
 use meta::client_misses::Complainant;
+use std::collections::BTreeSet;
 use wire::ImageId;
 
 /// The fields are compared from top to bottom.
@@ -21,12 +21,12 @@ pub(crate) struct Cost {
 
 pub(crate) struct Standing {
     pub cost: Cost,
-    complainants: SortedSet<Complainant>,
+    complainants: BTreeSet<Complainant>,
 }
 
 impl Standing {
     pub(crate) fn of(service: &Record, volume: ImageId, peers: &Peers) -> Self {
-        let mut complainants = SortedSet::new();
+        let mut complainants = BTreeSet::new();
         let mut has_lost_clients = false;
         for entry in peers.misses_of(volume, &service.service.host) {
             complainants.insert(Complainant::of(&entry.reporter));

@@ -7,9 +7,9 @@
 //! Invariant: a holder reads the record before it writes it, and keeps what it has inherited there until its last round of tickles.
 
 use crate::Ticket;
-use collections::{SortedMap, SortedSet};
 use placement::files::CONNECTIONS;
 use reactor::{Backoff, Mono};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use wire::control::{MetaReply, MetaRequest, Write};
 
@@ -45,7 +45,7 @@ pub struct Connection {
 }
 
 /// The clients' ports, by the server's port and the client's address.
-type ConnectionRecord = SortedMap<u16, SortedMap<IpAddr, SortedSet<u16>>>;
+type ConnectionRecord = BTreeMap<u16, BTreeMap<IpAddr, BTreeSet<u16>>>;
 
 /// What [`Tickles`] does to the world.
 pub trait TickleHost {
@@ -58,7 +58,7 @@ pub trait TickleHost {
 
 /// Beyond the bound, connections to the busiest port are left out, so that a crowd at S3 does not displace NFS.
 fn build_record(mut connections: Vec<Connection>) -> ConnectionRecord {
-    let mut counts: SortedMap<u16, usize> = SortedMap::new();
+    let mut counts: BTreeMap<u16, usize> = BTreeMap::new();
     for connection in &connections {
         *counts.entry(connection.server_port).or_default() += 1;
     }

@@ -3,8 +3,8 @@
 //! A store's leader says in its record until when it has no work, and every service remembers that. Nothing is stored, so a service
 //! visits each store once after its own start. It also does so daily, which covers whatever has changed a store without a leader.
 
-use collections::SortedMap;
 use reactor::Mono;
+use std::collections::BTreeMap;
 use wire::ImageId;
 
 const DAY_MS: u64 = 86_400_000;
@@ -32,14 +32,14 @@ struct Visit {
 
 pub(crate) struct Visits {
     retry_ms: u64,
-    stores: SortedMap<ImageId, Visit>,
+    stores: BTreeMap<ImageId, Visit>,
     next_at: Mono,
 }
 
 impl Visits {
     /// `retry_ms` is the pause after a visit that has got no leader.
     pub(crate) fn new(retry_ms: u64) -> Self {
-        Self { retry_ms, stores: SortedMap::new(), next_at: Mono(0) }
+        Self { retry_ms, stores: BTreeMap::new(), next_at: Mono(0) }
     }
 
     /// Whether a store is to get a leader now.

@@ -1,11 +1,11 @@
 //! One NFS connection: its input, its replies, and the bounds on what it has in flight.
 
 use super::host::NfsHost;
-use collections::SortedMap;
 use files_gateway::TaskId;
 use files_nfs::xdr::Writer;
 use files_nfs::{Peer, RECORD_BYTES_MAX, RecordDecoder, Request, Server};
 use reactor::{ConnId, Env, IoBuf, Mono};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 /// The most requests in flight on one connection.
@@ -36,7 +36,7 @@ pub(super) struct Connection {
     pub unread: Vec<IoBuf>,
     /// A request that waits for room.
     pub blocked: Option<Request>,
-    pub in_flight: SortedMap<u64, RequestTask>,
+    pub in_flight: BTreeMap<u64, RequestTask>,
     pub in_flight_bytes: usize,
     /// The bytes of replies that were still queued at the last flush, or were added since.
     pub unsent_bytes: usize,
@@ -50,7 +50,7 @@ impl Connection {
             records: RecordDecoder::default(),
             unread: Vec::new(),
             blocked: None,
-            in_flight: SortedMap::new(),
+            in_flight: BTreeMap::new(),
             in_flight_bytes: 0,
             unsent_bytes: 0,
             last_active: now,

@@ -1,10 +1,10 @@
 //! A cache of the groups that this host knows for each user. A directory service may be slow, so a thread does the lookups.
 
-use collections::SortedMap;
 use files_gateway::Gateway;
 use files_protocol::Files;
 use reactor::Mono;
 use std::cell::{OnceCell, RefCell};
+use std::collections::BTreeMap;
 use std::mem::MaybeUninit;
 use std::sync::mpsc::{Receiver, SyncSender, channel, sync_channel};
 use std::task::Poll;
@@ -58,7 +58,7 @@ impl Resolver {
 
 #[derive(Default)]
 pub(super) struct GroupCache {
-    entries: RefCell<SortedMap<u32, CacheEntry>>,
+    entries: RefCell<BTreeMap<u32, CacheEntry>>,
     /// The first lookup starts the resolver.
     resolver: OnceCell<std::io::Result<Resolver>>,
 }

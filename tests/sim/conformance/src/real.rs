@@ -238,7 +238,7 @@ impl Real {
 
 impl World for Real {
     fn start(&mut self, cores: Vec<Wanted>) -> Result<(), String> {
-        let mut nodes: collections::SortedMap<usize, Vec<CorePlan>> = Default::default();
+        let mut nodes: std::collections::BTreeMap<usize, Vec<CorePlan>> = Default::default();
         for wanted in cores {
             if self.kind.host == Host::Foreign {
                 self.start_foreign(wanted)?;

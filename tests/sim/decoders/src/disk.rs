@@ -3,10 +3,10 @@
 //! An input is a selector and then blocks: number (u16), length (u16), that many bytes; the rest of a block and
 //! all other blocks are zero. With bit 0 of the selector, checksums are made right before decoding, so that
 //! the fuzzer gets behind them. With bit 7 the input is records of the log instead.
-use collections::SortedMap;
 use engine_store::commit::{self, Record};
 use engine_store::superblock::{DISK_MAGIC, SLICE_MAGIC};
 use engine_store::{CheckOptions, DiskSuper, ReadAt, SliceSuper};
+use std::collections::BTreeMap;
 use wire::{BLOCK_BYTES, block_crc};
 
 /// Blocks of the device.
@@ -14,7 +14,7 @@ const DISK_BLOCKS: u64 = 8192;
 const DISK_BYTES: u64 = DISK_BLOCKS * BLOCK_BYTES as u64;
 
 #[derive(Default)]
-struct Image(SortedMap<u64, Vec<u8>>);
+struct Image(BTreeMap<u64, Vec<u8>>);
 
 impl ReadAt for Image {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> std::io::Result<()> {

@@ -1,7 +1,7 @@
 //! The stored inputs of every fuzz target, replayed.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use collections::SortedSet;
+use std::collections::BTreeSet;
 use std::panic::catch_unwind;
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,7 @@ fn corpus() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus")
 }
 
-fn names_in(dir: &Path) -> SortedSet<String> {
+fn names_in(dir: &Path) -> BTreeSet<String> {
     let entries = std::fs::read_dir(dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
     entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
 }
@@ -31,7 +31,7 @@ fn every_stored_input_is_decoded_or_refused() {
 
 #[test]
 fn every_target_has_a_corpus_and_a_fuzzer() {
-    let targets: SortedSet<String> =
+    let targets: BTreeSet<String> =
         sim_decoders::TARGETS.iter().map(|(name, _)| (*name).to_owned()).collect();
     assert_eq!(names_in(&corpus()), targets);
     let fuzzers = names_in(&corpus().join("../fuzz_targets"));

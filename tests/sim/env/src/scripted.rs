@@ -8,12 +8,11 @@
 //! - A call allocates nothing while `calls` has spare capacity, so a test can count the machine's own allocations.
 
 use crate::rng::Stream;
-use collections::SortedMap;
 use reactor::{
     Arena, Buffers, Clock, ConnId, Disk, DiskIndex, DiskInfo, DiskOp, Frame, Framing, Full, IoBuf, Mesh,
     MeshMsg, Mono, Net, NetError, Rng, SEND_QUEUE_FRAMES, Shortage, Timers, Token, WallMs,
 };
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use wire::CoreId;
 
@@ -62,7 +61,7 @@ pub struct ScriptedEnv {
     /// The identifier that the next `connect` returns.
     pub next_conn: ConnId,
     /// A connection without an entry here takes every frame at once.
-    pub backlogs: SortedMap<ConnId, Backlog>,
+    pub backlogs: BTreeMap<ConnId, Backlog>,
     /// Frames in a backlog before `Full`.
     pub send_queue_frames: usize,
     pub shortage: Option<Shortage>,
@@ -82,7 +81,7 @@ impl ScriptedEnv {
             core: CoreId(0),
             disks: Vec::new(),
             next_conn: ConnId(1),
-            backlogs: SortedMap::new(),
+            backlogs: BTreeMap::new(),
             send_queue_frames: SEND_QUEUE_FRAMES,
             shortage: None,
             without_space: Vec::new(),

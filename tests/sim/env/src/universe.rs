@@ -14,10 +14,9 @@ use crate::env::SimEnv;
 use crate::net::{Fabric, NetAction, SimNet};
 use crate::rng::Stream;
 use crate::trace::Trace;
-use collections::SortedMap;
 use reactor::{Arena, DiskInfo, DiskOp, Event, MESH_RING_MESSAGES, MeshMsg, Mono, Service, Token};
 use std::cmp::{Ordering, Reverse};
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use wire::{CoreId, Header};
 
@@ -217,7 +216,7 @@ pub struct Universe {
     /// Events delivered.
     pub delivered: u64,
     queue: BinaryHeap<Entry>,
-    rings: SortedMap<(CoreIdx, CoreIdx), Ring>,
+    rings: BTreeMap<(CoreIdx, CoreIdx), Ring>,
     seq: u64,
     rng: Stream,
     pub(crate) disk_rng: Stream,
@@ -241,7 +240,7 @@ impl Universe {
             observer: None,
             delivered: 0,
             queue: BinaryHeap::new(),
-            rings: SortedMap::new(),
+            rings: BTreeMap::new(),
             seq: 0,
             rng: Stream::new(seed, "schedule"),
             disk_rng: Stream::new(seed, "disk"),

@@ -6,10 +6,10 @@ use crate::image::{BLOCK, Blocks, DATABASE_AT, Image, SPARES_AT, Shared, device,
 use crate::model::{File, Tree, XATTR, cells};
 use crate::work::{LIST, READ};
 use crate::world::ask;
-use collections::{SortedMap, SortedSet};
 use files::Leader;
 use files_protocol::*;
 use sim_env::rng::Stream;
+use std::collections::{BTreeMap, BTreeSet};
 use volume::{Contents, Database, Findings, Now, VolumeIdentity};
 use wire::Layer;
 
@@ -35,12 +35,12 @@ struct Seen {
     attr: Attr,
     bytes: Vec<u8>,
     xattr: Option<Vec<u8>>,
-    entries: SortedMap<Vec<u8>, Inode>,
-    locks: SortedMap<(ClientId, u64), bool>,
+    entries: BTreeMap<Vec<u8>, Inode>,
+    locks: BTreeMap<(ClientId, u64), bool>,
 }
 
 /// All files of a snapshot.
-struct View(SortedMap<Inode, Seen>);
+struct View(BTreeMap<Inode, Seen>);
 
 impl View {
     /// Whether a file and all below it are as in a tree, apart from their data.
@@ -83,7 +83,7 @@ pub fn judge(blocks: &Blocks, groups: &[Group]) -> Checked {
         )
     };
     let root = Handle::root(identity.image);
-    let mut view = View(SortedMap::new());
+    let mut view = View(BTreeMap::new());
     let mut left = Vec::from_iter(groups.iter().flat_map(|group| group.opened.iter().copied()).chain([root]));
     while let Some(at) = left.pop() {
         let attr = match ask(at, Op::GetAttr)? {
@@ -95,7 +95,7 @@ pub fn judge(blocks: &Blocks, groups: &[Group]) -> Checked {
             _ => None,
         };
         let mut seen =
-            Seen { attr, xattr, bytes: Vec::new(), entries: SortedMap::new(), locks: SortedMap::new() };
+            Seen { attr, xattr, bytes: Vec::new(), entries: BTreeMap::new(), locks: BTreeMap::new() };
         let op = match attr.kind {
             FileKind::Directory => LIST,
             FileKind::File => READ,
@@ -154,7 +154,7 @@ pub fn judge_reservations(blocks: &Blocks) -> Checked {
 }
 
 /// The written blocks that a check calls unowned.
-pub fn leaked(blocks: &Blocks) -> Checked<SortedSet<u64>> {
+pub fn leaked(blocks: &Blocks) -> Checked<BTreeSet<u64>> {
     let unowned =
         Vec::from_iter(check(blocks)?.unowned.iter().map(|it| numbers(it.start, it.end - it.start)));
     Ok(blocks.data().filter(|number| unowned.iter().any(|it| it.contains(number))).collect())

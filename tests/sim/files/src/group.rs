@@ -6,8 +6,8 @@
 use crate::Checked;
 use crate::image::{Blocks, Image, numbers, overlap};
 use crate::model::{NEW, Tree};
-use collections::{SortedMap, SortedSet};
 use files_protocol::*;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use volume::Range;
 
@@ -46,7 +46,7 @@ pub struct Group {
     pub bytes_max: Option<u64>,
     pub spent_bytes: u64,
     /// Files that were ever open. One without a name may outlast the model's, since closing is not durable at once.
-    pub opened: SortedSet<Handle>,
+    pub opened: BTreeSet<Handle>,
     /// Files that are surely gone.
     pub gone: Vec<Handle>,
     /// The file that was written last.
@@ -54,13 +54,13 @@ pub struct Group {
     /// What its gateway may write, and under which hold.
     pub reserved: (Range, u64),
     /// The version of a file at each ctime that was seen.
-    versions: SortedMap<(Inode, Time), u64>,
+    versions: BTreeMap<(Inode, Time), u64>,
 }
 
 /// Who owns which addresses, as far as answers have told.
 #[derive(Default)]
 pub struct Owners {
-    files: SortedMap<u64, Inode>,
+    files: BTreeMap<u64, Inode>,
     reservations: Vec<Range>,
 }
 
@@ -84,11 +84,11 @@ impl Group {
             batch: Batch::default(),
             bytes_max,
             spent_bytes: 0,
-            opened: SortedSet::new(),
+            opened: BTreeSet::new(),
             gone: Vec::new(),
             favourite: None,
             reserved: Default::default(),
-            versions: SortedMap::new(),
+            versions: BTreeMap::new(),
         }
     }
 

@@ -2,10 +2,10 @@
 
 use crate::model::mark_of;
 use crate::world::Counts;
-use collections::{SortedMap, SortedSet};
 use placement::files::DATA_AT;
 use sim_env::rng::Stream;
 use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use volume::{Completion, Device, Fault, Io, Range};
 
@@ -18,7 +18,7 @@ pub const MIRROR_AT: u64 = 296 << 20;
 
 /// The written blocks, by their numbers. A copy shares them.
 #[derive(Clone, Default)]
-pub struct Blocks(pub SortedMap<u64, Rc<[u8; BLOCK as usize]>>);
+pub struct Blocks(pub BTreeMap<u64, Rc<[u8; BLOCK as usize]>>);
 
 /// The numbers of the blocks that some bytes touch.
 pub fn numbers(address: u64, len: u64) -> Range {
@@ -97,13 +97,13 @@ pub struct Image {
     rng: Stream,
     tear_bytes: u64,
     parts: Vec<Part>,
-    operations: SortedMap<u64, Operation>,
+    operations: BTreeMap<u64, Operation>,
     last_operation: u64,
     completed: Vec<(u64, Completion)>,
     is_in_checkpoint: bool,
     /// Of each block of data that was ever written, the mark of its file.
-    marks: SortedMap<u64, u8>,
-    discarded: SortedSet<u64>,
+    marks: BTreeMap<u64, u8>,
+    discarded: BTreeSet<u64>,
 }
 
 pub type Shared = Rc<RefCell<Image>>;
@@ -127,13 +127,13 @@ impl Image {
             rng,
             tear_bytes,
             parts: Vec::new(),
-            operations: SortedMap::new(),
+            operations: BTreeMap::new(),
             last_operation: 0,
             completed: Vec::new(),
             has_written_data: false,
             is_in_checkpoint: false,
-            marks: SortedMap::new(),
-            discarded: SortedSet::new(),
+            marks: BTreeMap::new(),
+            discarded: BTreeSet::new(),
         }))
     }
 

@@ -1,7 +1,7 @@
 //! What a directory and all below it should hold, and what each request should do to that.
 
-use collections::SortedMap;
 use files_protocol::*;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 /// Stands for a new file until the answer tells its number.
@@ -40,12 +40,12 @@ pub struct File {
     pub bytes: Rc<Vec<u8>>,
     /// Rises when its bytes or entries change.
     pub version: u64,
-    pub entries: SortedMap<Vec<u8>, Inode>,
+    pub entries: BTreeMap<Vec<u8>, Inode>,
     pub xattr: Option<Rc<Vec<u8>>>,
     pub opens: Vec<ClientId>,
-    pub shares: SortedMap<ClientId, Share>,
+    pub shares: BTreeMap<ClientId, Share>,
     /// Whether each locked byte of each client is locked for writing.
-    pub locks: SortedMap<(ClientId, u64), bool>,
+    pub locks: BTreeMap<(ClientId, u64), bool>,
 }
 
 impl File {
@@ -56,11 +56,11 @@ impl File {
             mode,
             bytes: Rc::default(),
             version: 0,
-            entries: SortedMap::new(),
+            entries: BTreeMap::new(),
             xattr: None,
             opens: Vec::new(),
-            shares: SortedMap::new(),
-            locks: SortedMap::new(),
+            shares: BTreeMap::new(),
+            locks: BTreeMap::new(),
         }
     }
 
@@ -113,7 +113,7 @@ fn refuse(is_so: bool, error: Error) -> Result<(), Error> {
 #[derive(Clone)]
 pub struct Tree {
     pub top: Inode,
-    pub files: SortedMap<Inode, File>,
+    pub files: BTreeMap<Inode, File>,
     /// How many its quota allows.
     pub files_max: Option<u64>,
 }

@@ -20,12 +20,12 @@ pub use store::Store;
 use crate::Checked;
 use crate::image::{BLOCK, DATABASE_AT};
 use crate::world::Counts;
-use collections::{SortedMap, SortedSet};
 use driver::{Driver, LATER};
 use layout::{Impact, Layout, Tree};
 use medium::{Loss, Medium};
 use placement::files::DATA_AT;
 use sim_env::rng::Stream;
+use std::collections::{BTreeMap, BTreeSet};
 use volume::repair::{Damage, Options, Report, Rules};
 use volume::{Database, Device, Findings, Space, VolumeKind};
 
@@ -116,7 +116,7 @@ pub struct Selection {
 
 struct Case {
     name: String,
-    blocks: SortedSet<u64>,
+    blocks: BTreeSet<u64>,
     loss: Loss,
 }
 
@@ -188,8 +188,8 @@ impl<F: Fixture> Sweep<F> {
     }
 
     fn select(&self, selection: &Selection, seed: u64) -> Checked<Vec<Case>> {
-        let mut classes: SortedMap<String, Vec<Case>> = SortedMap::new();
-        let mut add = |class: String, place: String, blocks: SortedSet<u64>| {
+        let mut classes: BTreeMap<String, Vec<Case>> = BTreeMap::new();
+        let mut add = |class: String, place: String, blocks: BTreeSet<u64>| {
             for (loss, word) in [(Loss::Error, "error"), (Loss::Zeroes, "zeroes")] {
                 let case = Case { name: format!("{class}/{place}/{word}"), blocks: blocks.clone(), loss };
                 classes.entry(class.clone()).or_default().push(case);

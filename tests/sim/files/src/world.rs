@@ -5,18 +5,18 @@ use crate::image::{BLOCK, Blocks, Image, Shared, device};
 use crate::model::{File, Tree, pattern};
 use crate::work::Work;
 use crate::{Checked, Simulation, cuts};
-use collections::{SortedMap, SortedSet};
 use files::{Bug, FileSystemConfig, Leader, Request};
 use files_gateway::FilesProtocol;
 use files_protocol::*;
 use reactor::Mono;
 use sim_env::rng::Stream;
+use std::collections::{BTreeMap, BTreeSet};
 use volume::{Fault, Limits, Now, ReplyTo, VolumeIdentity, WallTime};
 use volume_client::{Protocol, ReplayLog};
 use wire::HoldNumber;
 
 /// How often each thing has happened.
-pub type Counts = SortedMap<&'static str, u64>;
+pub type Counts = BTreeMap<&'static str, u64>;
 
 const GROUPS: usize = 3;
 /// How long a hold lasts, in milliseconds.
@@ -81,11 +81,11 @@ pub struct World {
     renew_at_ms: u64,
     groups: Vec<Group>,
     /// Groups that have not looked at their file since the last takeover.
-    wary: SortedSet<usize>,
+    wary: BTreeSet<usize>,
     owners: Owners,
     /// Writes of gateways to addresses that they have given up, each with its hold; and the blocks of those that have landed.
     late: Vec<(u64, u64)>,
-    landed: SortedSet<u64>,
+    landed: BTreeSet<u64>,
     is_heavy: bool,
 }
 
@@ -112,10 +112,10 @@ impl Simulation for World {
             replays: ReplayLog::default(),
             renew_at_ms: 0,
             groups: Vec::new(),
-            wary: SortedSet::new(),
+            wary: BTreeSet::new(),
             owners: Owners::default(),
             late: Vec::new(),
-            landed: SortedSet::new(),
+            landed: BTreeSet::new(),
             is_heavy,
         }
     }
@@ -189,7 +189,7 @@ impl World {
             has_quota.then(|| (self.rng.between(8, 80) * BLOCK, self.rng.between(4, 12))).unzip();
         let account = if self.rng.coin() { Account::User(uid) } else { Account::Tree(top.inode) };
         self.ask(Credentials::default(), top, Op::SetQuota { account, bytes, files })?;
-        let all = SortedMap::from([(top.inode, File::new(top, FileKind::Directory, 0o755))]);
+        let all = BTreeMap::from([(top.inode, File::new(top, FileKind::Directory, 0o755))]);
         let group = Group::new(who, top, Tree { top: top.inode, files: all, files_max: files }, bytes);
         for client in group.clients().map(Some) {
             self.ask(
@@ -508,7 +508,7 @@ impl World {
         let locks = leader.kind().lock_count();
         let is_empty = (space.used_bytes, space.files, clients, locks) == (0, 1 + GROUPS as u64, 0, 0);
         ensure!(is_empty, "{space:?}, {clients} clients and {locks} locks are left");
-        let left = SortedSet::from_iter(self.image.borrow().blocks.data());
+        let left = BTreeSet::from_iter(self.image.borrow().blocks.data());
         ensure!(
             left.is_subset(&self.landed),
             "{} blocks of data are left",

@@ -8,10 +8,9 @@ use super::{Kind, Mix};
 use crate::options::Options;
 use crate::workload::{Mode, WorkloadState, image_name};
 use client::{AdminDone, AdminTicket, ClientCore, ImageHandle, IoDone, IoError, Op, OpenMode};
-use collections::SortedMap;
 use reactor::{Env, Event, IoBuf, Service, Token};
 use sim_env::rng::Stream;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use wire::BLOCK_BYTES;
 
@@ -89,9 +88,9 @@ pub struct AppClient {
     process: ProcessId,
     rng: Stream,
     handles: Vec<Option<ImageHandle>>,
-    opening: SortedMap<AdminTicket, usize>,
-    tasks: SortedMap<usize, Task>,
-    in_flight: SortedMap<u64, Flight>,
+    opening: BTreeMap<AdminTicket, usize>,
+    tasks: BTreeMap<usize, Task>,
+    in_flight: BTreeMap<u64, Flight>,
     next_user: u64,
     tick: bool,
     /// The final look at everything has begun.
@@ -118,9 +117,9 @@ impl AppClient {
             number,
             process,
             rng,
-            opening: SortedMap::new(),
-            tasks: SortedMap::new(),
-            in_flight: SortedMap::new(),
+            opening: BTreeMap::new(),
+            tasks: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             next_user: 1,
             tick: false,
             looking: false,

@@ -10,7 +10,7 @@
 //!   for a while. It stays possible until it has been seen. It happens once.
 
 use super::{Kind, Mix};
-use collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// What a block holds: the serial number of a page, 0 for zeroes.
 pub type Value = u64;
@@ -158,7 +158,7 @@ pub struct Region {
     /// An older value has come after a newer one: a write of a dead process.
     pub haunted: bool,
     shadows: Vec<Shadow>,
-    unsettled: SortedSet<u64>,
+    unsettled: BTreeSet<u64>,
 }
 
 /// All regions.
@@ -169,7 +169,7 @@ pub struct Ledger {
     next_serial: u64,
     next_process: u64,
     next_seq: Seq,
-    processes: SortedMap<usize, ProcessId>,
+    processes: BTreeMap<usize, ProcessId>,
     /// A part of a change may fail by itself while others are still in flight.
     lenient: bool,
     /// Changes acknowledged.
@@ -200,7 +200,7 @@ impl Ledger {
             touched: false,
             haunted: false,
             shadows: vec![Shadow::default(); mix.region_blocks as usize],
-            unsettled: SortedSet::new(),
+            unsettled: BTreeSet::new(),
         };
         Self {
             regions: mix.regions.iter().enumerate().map(region).collect(),

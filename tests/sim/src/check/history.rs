@@ -1,7 +1,7 @@
 //! What clients did and saw, per 4 KiB block, and the contents that make every write recognisable.
 
-use collections::SortedMap;
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
 use wire::{BLOCK_BYTES, HoldNumber, OBJECT_BLOCKS, SECTOR_BYTES};
@@ -184,17 +184,17 @@ impl Memory {
 /// Everything that clients did.
 #[derive(Default)]
 pub struct History {
-    blocks: SortedMap<BlockAddress, Vec<OpRecord>>,
+    blocks: BTreeMap<BlockAddress, Vec<OpRecord>>,
     clock: Rc<Cell<Stamp>>,
     next_value: Value,
     /// See `Memory`.
     pub memory: Memory,
     /// When a client had taken an image from the one before, by image, and under which number.
-    taken: SortedMap<usize, Vec<(HoldNumber, Stamp)>>,
+    taken: BTreeMap<usize, Vec<(HoldNumber, Stamp)>>,
     /// When losses of memory were last looked for.
     looked: Stamp,
     /// Where reads are judged for being of one moment in each object: all writes, by their first value.
-    writes: Option<SortedMap<Value, Pending>>,
+    writes: Option<BTreeMap<Value, Pending>>,
     /// Writes acknowledged.
     pub acked_writes: u64,
     /// Reads answered.
@@ -202,7 +202,7 @@ pub struct History {
     /// Operations whose outcome stayed unknown.
     pub unknown: u64,
     /// Operations that ended with an error other than a timeout, by its text.
-    pub errors: SortedMap<String, u64>,
+    pub errors: BTreeMap<String, u64>,
     /// What was seen that no legal history contains, found while it was recorded.
     pub violations: Vec<String>,
 }
@@ -210,7 +210,7 @@ pub struct History {
 impl History {
     /// From now on a read that shows a part of a write must show the rest of it in that object, or something later.
     pub(crate) fn watch_for_torn_reads(&mut self) {
-        self.writes = Some(SortedMap::new());
+        self.writes = Some(BTreeMap::new());
     }
 
     /// Whether a read has seen a write in one block, and what must be older than that write in another.

@@ -11,7 +11,7 @@
 //! `judge` makes no such exception, since its clients ask for at most once where they share an image.
 
 use super::history::{BlockAccess, BlockAddress, OpRecord, Stamp, Value, show};
-use collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Points the exhaustive search may visit for one block before it gives up (and says so).
 const SEARCH_STATES_MAX: usize = 200_000;
@@ -30,7 +30,7 @@ pub enum Linearizability {
 /// Judges one block's operations, given in order of submission.
 /// `taken`: when a client took the image from the one before.
 pub fn judge(place: BlockAddress, ops: &[OpRecord], taken: &[Stamp]) -> Linearizability {
-    let clients: SortedSet<usize> = ops.iter().map(|op| op.client).collect();
+    let clients: BTreeSet<usize> = ops.iter().map(|op| op.client).collect();
     let verdict = match clients.len() {
         0 | 1 => in_order(ops, taken),
         _ => search(ops, &|_| false),
@@ -128,18 +128,18 @@ struct Plan<'a> {
     /// Zeroings of unknown outcome, in order of submission.
     zeroings: Vec<&'a OpRecord>,
     /// Writes of unknown outcome.
-    unknown: SortedMap<Value, &'a OpRecord>,
+    unknown: BTreeMap<Value, &'a OpRecord>,
 }
 
 impl<'a> Plan<'a> {
     fn new(ops: &'a [OpRecord], may_repeat: MayRepeat<'a>) -> Self {
-        let mut by_client: SortedMap<usize, Vec<&OpRecord>> = SortedMap::new();
+        let mut by_client: BTreeMap<usize, Vec<&OpRecord>> = BTreeMap::new();
         let mut plan = Plan {
             may_repeat,
             lanes: Vec::new(),
             ends: Vec::new(),
             zeroings: Vec::new(),
-            unknown: SortedMap::new(),
+            unknown: BTreeMap::new(),
         };
         for op in ops {
             match (op.end, op.did) {
@@ -255,7 +255,7 @@ pub fn search(ops: &[OpRecord], may_repeat: MayRepeat<'_>) -> Linearizability {
     let plan = Plan::new(ops, may_repeat);
     let start =
         Point { done: vec![LaneDone::default(); plan.lanes.len()], value: 0, zeroed: 0, used: Vec::new() };
-    let mut visited: SortedSet<Point> = SortedSet::new();
+    let mut visited: BTreeSet<Point> = BTreeSet::new();
     let mut stack = vec![start];
     while let Some(point) = stack.pop() {
         let Some(after) = plan.next(&point) else { return Linearizability::Legal };
@@ -285,9 +285,9 @@ mod tests {
 
     /// Unique values: every read names its write.
     fn zones(ops: &[OpRecord]) -> Linearizability {
-        let mut zones: SortedMap<Value, Zone> = SortedMap::new();
+        let mut zones: BTreeMap<Value, Zone> = BTreeMap::new();
         zones.insert(0, Zone { value: 0, first_end: 0, last_start: 0 });
-        let mut starts: SortedMap<Value, Stamp> = SortedMap::from([(0, 0)]);
+        let mut starts: BTreeMap<Value, Stamp> = BTreeMap::from([(0, 0)]);
         for op in ops {
             if let BlockAccess::Write(value) = op.did {
                 starts.insert(value, op.start);

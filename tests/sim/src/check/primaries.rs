@@ -2,18 +2,18 @@
 
 use super::sessions::ClientSessions;
 use crate::ambush::Lookout;
-use collections::SortedMap;
 use reactor::{ConnId, Event, MeshMsg};
 use sim_env::clock::Nanos;
 use sim_env::universe::{HostId, Observer};
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use wire::{CoreId, Epoch, FrameKind, Header, PgId, SliceId};
 
 /// Who was seen acting as primary.
 #[derive(Default)]
 pub struct Primaries {
-    seen: SortedMap<(PgId, Epoch), (SliceId, HostId)>,
+    seen: BTreeMap<(PgId, Epoch), (SliceId, HostId)>,
     /// Sub-operations looked at.
     pub looked_at: u64,
     /// Two primaries of one epoch, and what else the `Watcher` has seen.

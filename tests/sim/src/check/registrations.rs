@@ -3,16 +3,16 @@
 //! The director replaces a primary as soon as its session is gone, and would not notice that it had come back. Histories do not show
 //! that, as a node catches up with the map before it serves.
 
-use collections::SortedSet;
 use placement::key;
+use std::collections::BTreeSet;
 use wire::control::KeyValue;
 
 /// The leases of nodes' sessions, as a watch of the metadata tells them.
 #[derive(Default)]
 pub struct Registrations {
     /// Those with a report. A node that never learnt of its registration has sent none, and may try the same session again.
-    used: SortedSet<u64>,
-    ended: SortedSet<u64>,
+    used: BTreeSet<u64>,
+    ended: BTreeSet<u64>,
 }
 
 impl Registrations {

@@ -1,7 +1,6 @@
 //! Equal replicas: opens copies of all slices beside the running cluster and compares what they hold.
 
 use super::shards::{self, Piece};
-use collections::{SortedMap, SortedSet};
 use engine_store::{
     ListCursor, ObjectData, Presence, SliceGeometry, SliceStore, StoreEvent, StoreOptions, TOKENS_MIN,
     TokenRange,
@@ -13,6 +12,7 @@ use sim_env::disk::SimDisk;
 use sim_env::rng::Stream;
 use sim_env::universe::{CoreSpec, StepOutcome, Universe};
 use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::rc::Rc;
 use wire::{CoreId, Layer, OBJECT_BLOCKS, ObjectId, PgId, PoolId, SliceId, Version, crc::ZERO_BLOCK_CRC};
@@ -36,9 +36,9 @@ pub struct Copy {
 #[derive(Default, Debug)]
 pub struct Contents {
     /// Objects that are not deleted.
-    pub objects: SortedMap<ObjectId, Copy>,
+    pub objects: BTreeMap<ObjectId, Copy>,
     /// Objects with blocks that cannot be read, and how reading them fails.
-    pub unreadable: SortedMap<ObjectId, String>,
+    pub unreadable: BTreeMap<ObjectId, String>,
     /// Traces of deleted objects.
     pub tombstones: Vec<ObjectId>,
     /// What should not be.
@@ -211,11 +211,11 @@ pub fn contents_of(devices: &[&SimDisk], geometry: SliceGeometry, as_it_is: bool
 
 /// What lies on slices that its PG does not name.
 pub fn orphans(
-    slices: &SortedMap<SliceId, Contents>,
+    slices: &BTreeMap<SliceId, Contents>,
     pgs: &[(PgId, PgRecord)],
     pg_count: impl Fn(PoolId) -> u32,
 ) -> Vec<String> {
-    let records: SortedMap<PgId, &PgRecord> = pgs.iter().map(|(pg, record)| (*pg, record)).collect();
+    let records: BTreeMap<PgId, &PgRecord> = pgs.iter().map(|(pg, record)| (*pg, record)).collect();
     let is_orphan = |slice: &SliceId, object: &ObjectId| {
         let record = records.get(&pg_of(*object, pg_count(object.pool)));
         record.is_some_and(|record| !record.target.contains(slice) && !record.acting.contains(slice))
@@ -233,7 +233,7 @@ pub fn orphans(
 
 /// What cannot be read on members of these PGs.
 pub fn unreadable(
-    slices: &SortedMap<SliceId, Contents>,
+    slices: &BTreeMap<SliceId, Contents>,
     pgs: &[(PgId, PgRecord)],
     pg_count: impl Fn(PgId) -> u32,
 ) -> Vec<(PgId, String)> {
@@ -251,7 +251,7 @@ pub fn unreadable(
 
 /// Compares the members of a coded PG, each object on those that can read it.
 fn compare_shards(
-    slices: &SortedMap<SliceId, Contents>,
+    slices: &BTreeMap<SliceId, Contents>,
     pg: PgId,
     record: &PgRecord,
     pool: &Pool,
@@ -262,7 +262,7 @@ fn compare_shards(
     }
     let members = record.acting.iter().filter_map(|slice| Some((*slice, slices.get(slice)?)));
     let objects = members.clone().flat_map(|(_, contents)| contents.objects.keys().copied());
-    let objects: SortedSet<ObjectId> =
+    let objects: BTreeSet<ObjectId> =
         objects.filter(|object| object.pool == pg.pool && pg_of(*object, pool.pg_count) == pg).collect();
     let judge = |object: ObjectId| {
         let mut held = Vec::new();
@@ -280,7 +280,7 @@ fn compare_shards(
 
 /// Compares all members of each PG, except in what one of them cannot read.
 pub fn compare(
-    slices: &SortedMap<SliceId, Contents>,
+    slices: &BTreeMap<SliceId, Contents>,
     pgs: &[(PgId, PgRecord)],
     pools: &[Pool],
 ) -> Vec<String> {
@@ -294,7 +294,7 @@ pub fn compare(
         let count = pool.map_or(1, |pool| pool.pg_count);
         let acting = || record.acting.iter().filter_map(|slice| slices.get(slice));
         let is_readable = |object: &ObjectId| acting().all(|other| !other.unreadable.contains_key(object));
-        let of = |slice: &SliceId| -> SortedMap<ObjectId, &Copy> {
+        let of = |slice: &SliceId| -> BTreeMap<ObjectId, &Copy> {
             let all = slices.get(slice).into_iter().flat_map(|contents| contents.objects.iter());
             all.filter(|(object, _)| object.pool == pg.pool && pg_of(**object, count) == *pg)
                 .filter(|(object, _)| is_readable(object))

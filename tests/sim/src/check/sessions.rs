@@ -3,10 +3,10 @@
 //! So a write that has timed out cannot overtake a later one. Histories do not show that, as they let a write without an answer take
 //! effect at any time.
 
-use collections::SortedMap;
 use reactor::session::parse_hello;
 use reactor::{ConnId, Event};
 use sim_env::universe::HostId;
+use std::collections::BTreeMap;
 use wire::control::Role;
 use wire::{CONTROL_CORE, CoreId, FrameKind, Header, SessionId, Status};
 
@@ -27,7 +27,7 @@ struct ClientConn {
 
 /// The connections on which clients have greeted data cores in the clear.
 #[derive(Default)]
-pub struct ClientSessions(SortedMap<ConnId, ClientConn>);
+pub struct ClientSessions(BTreeMap<ConnId, ClientConn>);
 
 impl ClientSessions {
     /// Follows the greetings that reach a core, and the ends of their connections.

@@ -1,8 +1,8 @@
 //! How long the clients' operations have been in flight. It does not rely on the code that reports stalls.
 
 use client::ClientCore;
-use collections::SortedMap;
 use sim_env::clock::{Nanos, SEC};
+use std::collections::BTreeMap;
 
 /// An operation that has waited for this long must show in the list of problems.
 pub const OVERDUE_NS: Nanos = 30 * SEC;
@@ -22,7 +22,7 @@ struct Sample {
 
 /// The last sample of each client process, by its session.
 #[derive(Default)]
-pub struct Waits(SortedMap<wire::SessionId, Sample>);
+pub struct Waits(BTreeMap<wire::SessionId, Sample>);
 
 impl Waits {
     /// Takes a sample, if one is due.

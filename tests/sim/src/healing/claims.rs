@@ -5,15 +5,15 @@
 use super::fault::Part;
 use super::script::Script;
 use crate::stalls::problems_of;
-use collections::SortedSet;
 use engine_control::problems::{Problem, ProblemKind, Scope};
 use placement::PgRecord;
+use std::collections::BTreeSet;
 use wire::SliceId;
 
 /// What is so, by the script's own knowledge.
 struct Truth<'a> {
     script: &'a Script,
-    dead_slices: SortedSet<SliceId>,
+    dead_slices: BTreeSet<SliceId>,
     /// The PGs with fewer living members in sync than the pool has copies or shards.
     degraded_pgs: usize,
     /// The living disks can take all members of a PG by the pool's rule.
@@ -40,7 +40,7 @@ fn number_after(text: &str, words: &str) -> Option<usize> {
 impl<'a> Truth<'a> {
     fn of(script: &'a Script) -> Self {
         let pool = script.pool();
-        let dead_slices: SortedSet<SliceId> =
+        let dead_slices: BTreeSet<SliceId> =
             script.dead.iter().flat_map(|part| script.slices_of(*part)).collect();
         let is_degraded = |record: &&PgRecord| {
             let living = record.in_sync.iter().copied().filter(|slice| !dead_slices.contains(slice));

@@ -2,11 +2,10 @@
 
 use crate::workload::{WORK, image_name, poisoned};
 use client::{AdminDone, ClientCore, ImageHandle, IoDone, IoError, Op, OpenMode};
-use collections::SortedMap;
 use reactor::{Env, Event, IoBuf, Mono, Service};
 use sim_env::clock::Nanos;
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
@@ -34,9 +33,9 @@ pub(super) struct GuestState {
     /// The longest that a request has waited since the script has taken this.
     pub(super) longest_wait_ns: Nanos,
     /// How often the first block of each object has been overwritten.
-    versions: SortedMap<u64, u64>,
+    versions: BTreeMap<u64, u64>,
     /// By object, as no two are for the same.
-    in_flight: SortedMap<u64, Request>,
+    in_flight: BTreeMap<u64, Request>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -10,7 +10,6 @@ use crate::racks::put;
 use crate::run::Planted;
 use crate::sweep::harness::Guarded;
 use crate::world::{Over, World};
-use collections::SortedSet;
 use engine_control::txn::change::change_settings;
 use engine_control::txn::forecast::NodeReports;
 use engine_control::txn::layout::{DiskChange, set_disks};
@@ -22,7 +21,7 @@ use sim_env::clock::{MS, Nanos, SEC};
 use sim_env::disk::SimDisk;
 use sim_env::net::{Fabric, Impairment};
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 use wire::control::MetaRequest;
 use wire::shard::Position;
@@ -117,7 +116,7 @@ impl Script {
         self.disks_of(part).map(|disk| self.world.cluster.nodes[part.host].layouts[disk].disk).collect()
     }
 
-    pub(super) fn slices_of(&self, part: Part) -> SortedSet<SliceId> {
+    pub(super) fn slices_of(&self, part: Part) -> BTreeSet<SliceId> {
         let layouts = &self.world.cluster.nodes[part.host].layouts;
         self.disks_of(part).flat_map(|disk| &layouts[disk].slices).map(|entry| entry.slice).collect()
     }

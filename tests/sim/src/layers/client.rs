@@ -10,10 +10,10 @@ use client::{
     AdminDone, AdminTicket, ClientCore, ImageHandle, ImageScan, IoDone, IoError, Op, OpenMode, Question,
     ScanResult,
 };
-use collections::SortedMap;
 use reactor::{Env, Event, IoBuf, Service};
 use sim_env::rng::Stream;
 use sim_env::trace::stamp;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
 use wire::{ImageId, Layer, Revision};
@@ -86,10 +86,10 @@ pub(crate) struct TreeClient {
     number: usize,
     process: usize,
     operator: Option<Operator>,
-    handles: SortedMap<(ImageId, Purpose), ImageHandle>,
+    handles: BTreeMap<(ImageId, Purpose), ImageHandle>,
     /// With the errand that needs it.
-    opening: SortedMap<AdminTicket, PlannedOp>,
-    in_flight: SortedMap<u64, (PlannedOp, Pending)>,
+    opening: BTreeMap<AdminTicket, PlannedOp>,
+    in_flight: BTreeMap<u64, (PlannedOp, Pending)>,
     /// Operations to start now.
     burst: u64,
 }
@@ -488,7 +488,7 @@ impl TreeClient {
     }
 
     fn note_scan(&self, model: &mut Model, claim: Claim, since: Option<Layer>, findings: &ScanResult) {
-        let masks: SortedMap<u64, [u32; 2]> =
+        let masks: BTreeMap<u64, [u32; 2]> =
             findings.blocks().map(|(index, own, data)| (index, [own, data])).collect();
         let found = self.mix.blocks().map(|block| {
             (

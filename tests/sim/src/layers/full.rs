@@ -10,7 +10,6 @@ use crate::options::Options;
 use crate::workload::{WORK, poisoned};
 use crate::world::{Over, POOL, World};
 use client::{AdminDone, AdminTicket, ClientCore, ImageHandle, IoDone, IoError, OnNoSpace, Op, OpenMode};
-use collections::SortedMap;
 use engine_control::txn::clones::{self, NewClone};
 use engine_control::txn::snapshots::{self, NewSnapshot};
 use engine_control::txn::{self, AdminError, Keys, images};
@@ -22,7 +21,7 @@ use sim_env::net::NetOptions;
 use sim_env::rng::Stream;
 use sim_env::universe::CoreSpec;
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::Ipv4Addr;
 use std::rc::Rc;
 use wire::control::{MetaRequest, Write};
@@ -102,7 +101,7 @@ struct Extent {
 #[derive(Default)]
 struct Jobs {
     waiting: VecDeque<(Action, Extent)>,
-    in_flight: SortedMap<u64, (Action, Extent)>,
+    in_flight: BTreeMap<u64, (Action, Extent)>,
     outcome: Outcome,
     wrong: Vec<String>,
 }
@@ -118,7 +117,7 @@ struct Outcome {
 struct Porter {
     core: ClientCore,
     jobs: Rc<RefCell<Jobs>>,
-    handles: SortedMap<String, ImageHandle>,
+    handles: BTreeMap<String, ImageHandle>,
     opening: Option<(AdminTicket, String)>,
     submitted: u64,
 }
@@ -415,7 +414,7 @@ impl World {
         let (core, jobs) =
             (ClientCore::new(self.cluster.control_addrs(), options), Rc::<RefCell<Jobs>>::default());
         let porter =
-            Porter { core, jobs: jobs.clone(), handles: SortedMap::new(), opening: None, submitted: 0 };
+            Porter { core, jobs: jobs.clone(), handles: BTreeMap::new(), opening: None, submitted: 0 };
         let host = self.cluster.universe.add_host(Ipv4Addr::new(10, 0, 9, 1), NodeClock::default());
         let spec =
             CoreSpec { id: CoreId(0), arena_bytes: 8 << 20, disks: Vec::new(), service: Box::new(porter) };

@@ -7,19 +7,19 @@ use super::Mix;
 use super::model::{Claim, Model, Reset, Span};
 use crate::check::history::{BlockAccess, BlockAddress, History, OpRecord, Stamp, Value, show};
 use crate::check::linear::{Linearizability, search};
-use collections::SortedMap;
 use sim_env::trace::stamp;
+use std::collections::BTreeMap;
 use wire::ImageId;
 
 /// The first number of the clients that stand for commands and bitmaps.
 const IMPLIED: usize = 1_000_000;
 
 /// The write of each value but zero, and its image.
-pub(super) struct Writes<'a>(SortedMap<Value, (ImageId, OpRecord)>, &'a History);
+pub(super) struct Writes<'a>(BTreeMap<Value, (ImageId, OpRecord)>, &'a History);
 
 impl<'a> Writes<'a> {
     pub(super) fn of(history: &'a History) -> Self {
-        let mut writes = SortedMap::new();
+        let mut writes = BTreeMap::new();
         for (place, ops) in history.blocks() {
             for op in ops {
                 if let BlockAccess::Write(value @ 1..) = op.did {
@@ -45,7 +45,7 @@ pub(super) fn contents(mix: &Mix, model: &Model, history: &History) -> (Vec<Stri
     let (writes, mut undecided) = (Writes::of(history), 0);
     let mut wrong: Vec<String> =
         model.claims.iter().filter_map(|claim| refute(mix, model, &writes, claim)).collect();
-    let mut real: SortedMap<BlockAddress, Vec<OpRecord>> = history.blocks().collect();
+    let mut real: BTreeMap<BlockAddress, Vec<OpRecord>> = history.blocks().collect();
     for (place, mut implied) in implied(mix, model, &writes, &real) {
         // Only time orders them, so those that overlap get different clients.
         implied.sort_by_key(|op| op.start);
@@ -89,9 +89,9 @@ fn implied(
     mix: &Mix,
     model: &Model,
     writes: &Writes<'_>,
-    real: &SortedMap<BlockAddress, Vec<OpRecord>>,
-) -> SortedMap<BlockAddress, Vec<OpRecord>> {
-    let mut all: SortedMap<BlockAddress, Vec<OpRecord>> = SortedMap::new();
+    real: &BTreeMap<BlockAddress, Vec<OpRecord>>,
+) -> BTreeMap<BlockAddress, Vec<OpRecord>> {
+    let mut all: BTreeMap<BlockAddress, Vec<OpRecord>> = BTreeMap::new();
     let place = |image: ImageId, cell: BlockAddress| BlockAddress { image: image.0 as usize, ..cell };
     let mut add = |place: BlockAddress, Span { start, end, at, .. }: Span, did: Option<BlockAccess>| {
         let end = end.or(Some(Stamp::MAX));
@@ -103,7 +103,7 @@ fn implied(
             at,
         }));
     };
-    let mut cuts = SortedMap::new();
+    let mut cuts = BTreeMap::new();
     for ((image, _), snap) in &model.snaps {
         let own = snap.cells.values().filter_map(|value| writes.0.get(value)).filter(|(of, _)| of == image);
         // One that began too late is refuted in its own cell.

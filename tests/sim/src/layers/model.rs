@@ -7,8 +7,8 @@ use super::operator::Command;
 use crate::check::history::{BlockAddress, Stamp, Value};
 use crate::world::Faults;
 use client::Space;
-use collections::{SortedMap, SortedSet};
 use placement::Image;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, Layer, Revision};
 
 /// An image and one of its snapshots.
@@ -31,7 +31,7 @@ pub(super) struct Snap {
     /// The same for all of a group.
     pub span: Span,
     /// What has been read of it.
-    pub cells: SortedMap<BlockAddress, Value>,
+    pub cells: BTreeMap<BlockAddress, Value>,
     /// It has its name still.
     pub listed: bool,
     /// Somebody has asked for its removal, or the schedule may.
@@ -71,9 +71,9 @@ pub(super) struct Volume {
     pub wiped: Revision,
     pub resets: Vec<(Span, Reset)>,
     /// The layers that rollbacks began, and the one that each lies on.
-    pub forks: SortedMap<Layer, Layer>,
+    pub forks: BTreeMap<Layer, Layer>,
     /// What was read of the head last.
-    pub cells: SortedMap<BlockAddress, Value>,
+    pub cells: BTreeMap<BlockAddress, Value>,
 }
 
 impl Volume {
@@ -109,8 +109,8 @@ pub(super) enum Goal {
 
 #[derive(Default)]
 pub(crate) struct Model {
-    pub(super) images: SortedMap<ImageId, Volume>,
-    pub(super) snaps: SortedMap<SnapId, Snap>,
+    pub(super) images: BTreeMap<ImageId, Volume>,
+    pub(super) snaps: BTreeMap<SnapId, Snap>,
     pub(super) claims: Vec<Claim>,
     /// The metadata that it reflects, and a moment before any later revision.
     pub(super) known: (Revision, Stamp),
@@ -119,12 +119,12 @@ pub(crate) struct Model {
     /// This many writes to these images are still to follow each other closely, to straddle a snapshot.
     pub(super) rush: (u32, Vec<ImageId>),
     /// Replaced processes, by client and process, and whether each still has something in flight.
-    pub(super) replaced: SortedMap<(usize, usize), bool>,
+    pub(super) replaced: BTreeMap<(usize, usize), bool>,
     pub(super) goal: Option<Goal>,
     /// The read-back, for any client to take.
     pub(super) errands: Vec<PlannedOp>,
     /// What image scans have to find, once everything is at rest.
-    pub(super) spaces: SortedMap<ImageId, Space>,
+    pub(super) spaces: BTreeMap<ImageId, Space>,
     pub(super) counts: Faults,
 }
 
@@ -148,8 +148,8 @@ impl Model {
     }
 
     /// The views whose data has to be kept: those with a name, and their ancestors.
-    pub(super) fn needed(&self) -> SortedSet<(ImageId, Option<Layer>)> {
-        let mut views = SortedSet::new();
+    pub(super) fn needed(&self) -> BTreeSet<(ImageId, Option<Layer>)> {
+        let mut views = BTreeSet::new();
         for (id, volume) in self.listed() {
             let ancestors = std::iter::successors(volume.parent, |(image, _)| self.images[image].parent);
             let own = self.snaps_of(id).map(|(layer, _)| (id, layer));

@@ -8,13 +8,13 @@ use super::{BLOCK, Mix, OTHER_POOL, SECTOR_BLOCKS};
 use crate::admin::AdminState;
 use crate::check::history::History;
 use crate::world::POOL;
-use collections::SortedMap;
 use engine_control::txn::clones::{self, NewClone};
 use engine_control::txn::snapshots::{self, NewSnapshot};
 use engine_control::txn::{self, Keys, images};
 use placement::layers::{self, Layers, Snapshot, key_of};
 use placement::{Image, ImageState, key};
 use sim_env::rng::Stream;
+use std::collections::BTreeMap;
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{ImageId, Layer, Revision};
 
@@ -156,8 +156,8 @@ impl Operator {
                 flattened: None,
                 wiped: Revision(0),
                 resets: Vec::new(),
-                forks: SortedMap::new(),
-                cells: SortedMap::new(),
+                forks: BTreeMap::new(),
+                cells: BTreeMap::new(),
             });
             volume.record = record;
         }
@@ -170,7 +170,7 @@ impl Operator {
             }
             let span = Span { start: model.known.1, end: None, revision: item.mod_revision, at };
             let (bytes, doomed, name) = (record.size_bytes(), record.period_s.is_some(), record.name);
-            let (cells, listed) = (SortedMap::new(), true);
+            let (cells, listed) = (BTreeMap::new(), true);
             model.snaps.insert(id, Snap { name, bytes, span, cells, listed, doomed, is_source: false });
             if doomed {
                 model.count("scheduled snapshot");

@@ -6,13 +6,13 @@ use super::{BLOCK, Mix, OBJECT};
 use crate::check::history::{BlockAddress, History, Value};
 use crate::world::World;
 use client::Space;
-use collections::{SortedMap, SortedSet};
 use placement::pg_of;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::layers::{Level, blocks};
 use wire::{ImageId, Layer};
 
 /// By image and index, the lowest layer first.
-pub(crate) type Stacks = SortedMap<(ImageId, u64), Vec<Level>>;
+pub(crate) type Stacks = BTreeMap<(ImageId, u64), Vec<Level>>;
 type Views = Vec<Option<Layer>>;
 
 impl World {
@@ -47,12 +47,12 @@ pub(super) fn spaces(
     model: &Model,
     history: &History,
     stacks: &Stacks,
-) -> Result<SortedMap<ImageId, Space>, String> {
-    let (needed, writes, mut spaces) = (model.needed(), Writes::of(history), SortedMap::new());
+) -> Result<BTreeMap<ImageId, Space>, String> {
+    let (needed, writes, mut spaces) = (model.needed(), Writes::of(history), BTreeMap::new());
     for (&id, volume) in &model.images {
         let views: Views = needed.iter().filter(|(image, _)| *image == id).map(|(_, view)| *view).collect();
         // For each block, the readers of each of its stored versions.
-        let mut stored: SortedMap<u64, SortedSet<Views>> = SortedMap::new();
+        let mut stored: BTreeMap<u64, BTreeSet<Views>> = BTreeMap::new();
         for ((_, index), stack) in stacks.range((id, 0)..=(id, u64::MAX)) {
             let told = |why| {
                 format!(
@@ -92,7 +92,7 @@ pub(super) fn spaces(
 
 /// Each block of data in a stack with the views that read it, or what compaction has left undone.
 fn readers(volume: &Volume, views: &Views, stack: &[Level]) -> Result<Vec<(u64, Views)>, &'static str> {
-    let (mut found, mut audiences) = (Vec::new(), SortedSet::new());
+    let (mut found, mut audiences) = (Vec::new(), BTreeSet::new());
     for (at, level) in stack.iter().enumerate() {
         let audience: Views = views.iter().copied().filter(|view| volume.sees(*view, level.layer)).collect();
         if audience.is_empty() {
@@ -130,9 +130,9 @@ fn versions(
     id: ImageId,
     views: &Views,
     block: u64,
-) -> Option<SortedSet<Views>> {
+) -> Option<BTreeSet<Views>> {
     let (volume, cell) = (&model.images[&id], BlockAddress { image: 0, block });
-    let mut readers: SortedMap<Value, Views> = SortedMap::new();
+    let mut readers: BTreeMap<Value, Views> = BTreeMap::new();
     for view in views.iter().filter(|view| cell.offset() < model.bytes(id, **view)) {
         let value = *view.map_or(&volume.cells, |layer| &model.snaps[&(id, layer)].cells).get(&cell)?;
         let inherited = value != 0 && volume.parent.is_some() && writes.image(value) != Some(id);

@@ -12,8 +12,9 @@
 
 use super::client::LOCKS;
 use super::history::{Call, History, Outcome, Stamp, Watch, writer};
-use collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::Bound::{Excluded, Included};
 use wire::Revision;
 use wire::control::{Change, Compare, KeyValue, MetaRequest, Write};
 
@@ -59,7 +60,7 @@ struct Item<'a> {
 /// All states of all keys: per key, what it was from a revision on.
 #[derive(Default)]
 struct Model<'a> {
-    keys: SortedMap<&'a str, Vec<(Revision, Option<Item<'a>>)>>,
+    keys: BTreeMap<&'a str, Vec<(Revision, Option<Item<'a>>)>>,
 }
 
 impl<'a> Model<'a> {
@@ -100,8 +101,8 @@ impl<'a> Model<'a> {
     }
 
     /// Revisions within a span, both included, at which one of these keys changed; and the span's start.
-    fn moments(&self, compares: &[Compare], from: Revision, to: Revision) -> SortedSet<Revision> {
-        let mut moments = SortedSet::from([from]);
+    fn moments(&self, compares: &[Compare], from: Revision, to: Revision) -> BTreeSet<Revision> {
+        let mut moments = BTreeSet::from([from]);
         for states in compares.iter().filter_map(|compare| self.keys.get(key_of(compare))) {
             let start = states.partition_point(|(at, _)| *at < from);
             moments.extend(states.iter().skip(start).map(|(at, _)| *at).take_while(|at| *at <= to));
@@ -131,11 +132,11 @@ struct Judge<'a> {
     history: &'a History,
     judged: Judged,
     /// Who was applied when.
-    order: SortedMap<Revision, usize>,
-    placed: SortedMap<usize, Revision>,
+    order: BTreeMap<Revision, usize>,
+    placed: BTreeMap<usize, Revision>,
     model: Model<'a>,
     /// Keys that an unseen transaction may have changed, from when on.
-    fuzzy: SortedMap<&'a str, Stamp>,
+    fuzzy: BTreeMap<&'a str, Stamp>,
     /// Prefixes under which one may have deleted everything.
     fuzzy_below: Vec<(&'a str, Stamp)>,
 }
@@ -145,10 +146,10 @@ pub fn judge(history: &History) -> Judged {
     let mut judge = Judge {
         history,
         judged: Judged::default(),
-        order: SortedMap::new(),
-        placed: SortedMap::new(),
+        order: BTreeMap::new(),
+        placed: BTreeMap::new(),
         model: Model::default(),
-        fuzzy: SortedMap::new(),
+        fuzzy: BTreeMap::new(),
         fuzzy_below: Vec::new(),
     };
     judge.find_order();
@@ -368,7 +369,7 @@ impl<'a> Judge<'a> {
                 continue;
             };
             self.judged.reads += 1;
-            let mut shown: SortedMap<&str, &KeyValue> =
+            let mut shown: BTreeMap<&str, &KeyValue> =
                 items.iter().map(|item| (item.key.as_str(), item)).collect();
             let keys: Vec<&str> = self
                 .model
@@ -398,14 +399,14 @@ impl<'a> Judge<'a> {
 
     /// Whoever applies a watch's events has, after each, exactly the keys of that revision.
     fn watch(&mut self, watch: &Watch) {
-        let mut mirror: SortedMap<&str, (&str, Revision)> = SortedMap::new();
+        let mut mirror: BTreeMap<&str, (&str, Revision)> = BTreeMap::new();
         let mut seen = Revision(0);
         let name = format!("the watch of client {}", watch.client);
         for (nth, (revision, changes)) in watch.events.iter().enumerate() {
             if *revision <= seen && nth > 0 {
                 return self.wrong(format!("{name}: revision {revision} came after {seen}"));
             }
-            let mut touched: SortedSet<&str> = SortedSet::new();
+            let mut touched: BTreeSet<&str> = BTreeSet::new();
             for change in changes {
                 match change {
                     Change::Put(item) if is_lock(&item.key) => {}
@@ -426,7 +427,7 @@ impl<'a> Judge<'a> {
                 }
             }
             let between: Vec<usize> =
-                self.order.range(Revision(seen.0 + 1)..=*revision).map(|(_, call)| *call).collect();
+                self.order.range((Excluded(seen), Included(*revision))).map(|(_, call)| *call).collect();
             let history = self.history;
             for writes in between.into_iter().filter_map(|at| history.calls.get(at)).map(|call| parts(call).1)
             {

@@ -6,10 +6,9 @@ use crate::cluster::{CONTROL_PORT, node_ip};
 use crate::options::Options;
 use crate::workload::{Mode, WorkloadState};
 use client::{AdminDone, AdminError, AdminTicket, ClientCore};
-use collections::SortedMap;
 use reactor::{Env, Event, Mono, Service, Token};
 use sim_env::rng::Stream;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use wire::control::{Change, Compare, MetaReply, MetaRequest, VoterAddress, Write};
@@ -72,9 +71,9 @@ pub struct MetaClient {
     /// Nodes that may vote.
     nodes: usize,
     rng: Stream,
-    calls: SortedMap<AdminTicket, (usize, For)>,
+    calls: BTreeMap<AdminTicket, (usize, For)>,
     watch: usize,
-    seen: SortedMap<String, (String, Revision)>,
+    seen: BTreeMap<String, (String, Revision)>,
     lock: Option<Lock>,
     tick: bool,
     last_reads: Option<VecDeque<&'static str>>,
@@ -100,9 +99,9 @@ impl MetaClient {
             number,
             nodes: options.nodes,
             rng,
-            calls: SortedMap::new(),
+            calls: BTreeMap::new(),
             watch,
-            seen: SortedMap::new(),
+            seen: BTreeMap::new(),
             lock: None,
             tick: false,
             last_reads: None,

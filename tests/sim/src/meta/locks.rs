@@ -3,7 +3,7 @@
 
 use super::canary::Canary;
 use super::history::Hold;
-use collections::SortedMap;
+use std::collections::BTreeMap;
 
 /// What was found.
 #[derive(Default, Debug)]
@@ -19,7 +19,7 @@ pub struct Judged {
 /// Judges all holds. Their ends are times at which the holder was still sure.
 pub fn judge(holds: &[Hold], canary: &Canary) -> Judged {
     let mut judged = Judged { holds: holds.len(), ..Judged::default() };
-    let mut by_key: SortedMap<&str, Vec<&Hold>> = SortedMap::new();
+    let mut by_key: BTreeMap<&str, Vec<&Hold>> = BTreeMap::new();
     for hold in holds {
         by_key.entry(&hold.key).or_default().push(hold);
     }

@@ -8,12 +8,11 @@ use crate::cluster::Cluster;
 use crate::faults::FaultWeights;
 use crate::options::Options;
 use crate::run::Planted;
-use collections::SortedMap;
 use consensus::planted::Bug;
 use sim_env::clock::{MS, SEC};
 use sim_env::disk::Contents;
 use sim_env::rng::Stream;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 /// Seeds in which this happens, parts per million.
 const SEEDS_PPM: u32 = 250_000;
@@ -38,10 +37,10 @@ enum Step {
 pub struct Regions {
     rng: Stream,
     left: VecDeque<(u64, Step)>,
-    copies: SortedMap<usize, Contents>,
+    copies: BTreeMap<usize, Contents>,
     verbose: bool,
     /// Cases so far, by name.
-    pub counts: SortedMap<&'static str, u64>,
+    pub counts: BTreeMap<&'static str, u64>,
 }
 
 /// Bugs that only this finds.
@@ -68,8 +67,8 @@ impl Regions {
             // Few writes, so that none hides that another one is gone.
             (mix.voters_ppm, mix.put_ppm) = (0, mix.put_ppm.max(300_000));
         }
-        let (left, copies) = (VecDeque::new(), SortedMap::new());
-        Some(Self { rng, left, copies, verbose, counts: SortedMap::new() })
+        let (left, copies) = (VecDeque::new(), BTreeMap::new());
+        Some(Self { rng, left, copies, verbose, counts: BTreeMap::new() })
     }
 
     /// Does what is due; draws the next case behind the last.

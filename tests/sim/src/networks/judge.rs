@@ -8,10 +8,10 @@ use super::scene::{Activity, Machine, Network, VOTERS};
 use super::script::{RATE_PERIOD_NS, Script};
 use crate::stalls::problems_of;
 use crate::world::Over;
-use collections::SortedMap;
 use engine_control::problems::{Problem, ProblemKind, Scope};
 use serde::{Deserialize, Serialize};
 use sim_env::clock::{MS, Nanos, SEC};
+use std::collections::BTreeMap;
 use wire::control::{MetaReply, MetaRequest};
 
 /// Where packets stop, guests are served again within this time.
@@ -56,7 +56,7 @@ struct Judge<'a> {
     /// The request for the last snapshot.
     snapshot: Option<u64>,
     /// The first complaint under each rule.
-    complaints: SortedMap<&'static str, String>,
+    complaints: BTreeMap<&'static str, String>,
 }
 
 pub(super) fn run(script: &mut Script, fault: Fault) -> Result<CaseOutcome, Over> {
@@ -70,7 +70,7 @@ pub(super) fn run(script: &mut Script, fault: Fault) -> Result<CaseOutcome, Over
         members: pgs.iter().map(|(_, pg)| script.nodes_of(&pg.target)).collect(),
         problems: Vec::new(),
         snapshot: None,
-        complaints: SortedMap::new(),
+        complaints: BTreeMap::new(),
         script,
     };
     let outcome = judge.play();

@@ -2,10 +2,10 @@
 
 use super::fault::Target;
 use super::scene::{Machine, Scene, VOTERS};
-use collections::SortedSet;
 use sim_env::net::Fabric;
+use std::collections::BTreeSet;
 
-pub(super) type Nodes = SortedSet<usize>;
+pub(super) type Nodes = BTreeSet<usize>;
 
 /// A PG needs `count` of these nodes.
 pub(super) struct Quorum {

@@ -10,7 +10,6 @@ use crate::run::Planted;
 use crate::sweep::harness::Guarded;
 use crate::workload::image_name;
 use crate::world::{Over, World};
-use collections::SortedMap;
 use engine_control::txn::snapshots::{self, NewSnapshot};
 use placement::layout::{self, Level, Location, Spread};
 use placement::{Image, key};
@@ -18,6 +17,7 @@ use sim_env::clock::{MS, Nanos, SEC};
 use sim_env::net::Impairment;
 use sim_env::universe::{HostId, SchedOptions};
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use wire::control::MetaRequest;
 use wire::{ObjectId, SliceId};
@@ -140,7 +140,7 @@ impl Script {
     fn start_guest(&mut self, number: usize) -> Result<(), Over> {
         let image = self.image_of(number)?;
         let pg_of = |index| placement::pg_of(ObjectId { pool: image.pool, image: image.id, index }, PGS);
-        let objects = SortedMap::from_iter((0..IMAGE_OBJECTS).map(|index| (pg_of(index), index)));
+        let objects = BTreeMap::from_iter((0..IMAGE_OBJECTS).map(|index| (pg_of(index), index)));
         assert_eq!(objects.len(), PGS as usize, "the image is too small to reach every PG");
 
         // The first guest gets its map from the leader, and the second from a node without a vote. The map names the others.

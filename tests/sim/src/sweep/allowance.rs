@@ -4,19 +4,19 @@ use super::blocks::{Block, Role};
 use super::fault::Fault;
 use super::script::{LATE_WRITES, OBJECT, ROWS, Script};
 use super::{Absence, Layout};
-use collections::SortedSet;
 use sim_env::disk::Damage;
+use std::collections::BTreeSet;
 
 /// All blocks here are the image's. The default allows nothing.
 #[derive(Default, PartialEq, Eq, Debug)]
 pub(super) struct Allowance {
     is_coded: bool,
     /// The blocks that the other hosts cannot restore.
-    unprotected: SortedSet<u64>,
+    unprotected: BTreeSet<u64>,
     /// This many of them may fail, each with its row of a code.
     rows: usize,
     /// Those whose records are gone. Their coded objects may fail, and a person may give up their replicas.
-    unrecorded: SortedSet<u64>,
+    unrecorded: BTreeSet<u64>,
     /// The slice may stay closed until a person decides.
     pub(super) may_close: bool,
     /// It is an older copy, whose node the person also has to restart.
@@ -35,7 +35,7 @@ impl Allowance {
         let is_coded = scene.layout == Layout::Coded;
         let unprotected = match scene.layout.redundancy() {
             0 => script.written_blocks(),
-            _ => SortedSet::from(LATE_WRITES),
+            _ => BTreeSet::from(LATE_WRITES),
         };
         let rows = touched.iter().filter(|block| block.role == Role::Data).count();
 
@@ -64,29 +64,29 @@ impl Allowance {
     }
 
     /// Whether just these blocks may be without a good copy.
-    pub(super) fn excuses(&self, failed: &SortedSet<u64>) -> bool {
+    pub(super) fn excuses(&self, failed: &BTreeSet<u64>) -> bool {
         let row_of =
             |block: &u64| if self.is_coded { block / OBJECT * OBJECT + block % ROWS } else { *block };
-        let rows: SortedSet<u64> =
+        let rows: BTreeSet<u64> =
             failed.iter().filter(|block| !self.covers_object_of(**block)).map(row_of).collect();
         rows.len() <= self.rows && rows.is_subset(&self.unprotected.iter().map(row_of).collect())
     }
 
     /// Whether accepting the slice's loss may change these blocks.
-    pub(super) fn may_give_up(&self, blocks: &SortedSet<u64>) -> bool {
+    pub(super) fn may_give_up(&self, blocks: &BTreeSet<u64>) -> bool {
         blocks.is_subset(&self.unrecorded)
     }
 }
 
 /// The blocks whose records may be gone, or `None` if the slice must be able to tell that it has all.
-fn lost_records(script: &Script, fault: Fault, touched: &[Block]) -> Option<SortedSet<u64>> {
+fn lost_records(script: &Script, fault: Fault, touched: &[Block]) -> Option<BTreeSet<u64>> {
     match fault {
         Fault::Decay { block, .. } if block.role == Role::BareIndex => Some(script.written_blocks()),
         // No run may take a structure together with what restores it. But nobody knows whether an unreadable end of the log held a commit.
         Fault::Decay { damage, .. } => {
             let hides_end =
                 damage == Damage::Unreadable && touched.iter().any(|block| block.role == Role::LogEnd);
-            hides_end.then(SortedSet::new)
+            hides_end.then(BTreeSet::new)
         }
         Fault::LostWrite { .. } => None,
         // This damages two places, at any distance.

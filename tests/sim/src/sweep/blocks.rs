@@ -1,12 +1,12 @@
 //! The blocks that a host has in use, and what each is for.
 
 use crate::cluster::{Cluster, META_BYTES};
-use collections::SortedSet;
 use consensus::internals::{Geometry, SnapshotHeader, decode_log_block};
 use engine_store::{CheckOptions, Joined, ReadAt, SliceSuper};
 use sim_env::disk::SimDisk;
 use sim_env::universe::DiskId;
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use wire::BLOCK_BYTES;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -103,7 +103,7 @@ impl ReadAt for Recorder<'_> {
 }
 
 /// Those of a node's only slice, without its journal of the metadata and its spare catalogue.
-pub(super) fn of_slice(cluster: &Cluster, node: usize) -> SortedSet<Block> {
+pub(super) fn of_slice(cluster: &Cluster, node: usize) -> BTreeSet<Block> {
     let node = &cluster.nodes[node];
     let read = RefCell::default();
     let recorder = |disk| Recorder { cluster, disk, read: &read };

@@ -3,10 +3,9 @@
 use crate::check::history::{BlockAddress, recognise};
 use crate::workload::{WORK, fill_all, image_name, poisoned};
 use client::{AdminDone, ClientCore, ImageHandle, Op, OpenMode};
-use collections::{SortedMap, SortedSet};
 use reactor::{Env, Event, Service};
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use wire::BLOCK_BYTES;
 
@@ -27,13 +26,13 @@ pub(super) struct Model {
     pub(super) waiting: VecDeque<Request>,
     in_flight: usize,
     /// The value of each block: how often it was written.
-    pub(super) values: SortedMap<u64, u64>,
+    pub(super) values: BTreeMap<u64, u64>,
     /// The blocks whose last operation failed.
-    pub(super) failed: SortedSet<u64>,
+    pub(super) failed: BTreeSet<u64>,
     /// The blocks that were ever read with other contents.
-    pub(super) wrong: SortedSet<u64>,
+    pub(super) wrong: BTreeSet<u64>,
     /// The blocks whose last write no running host can know of. They may read as before it.
-    pub(super) unknowable: SortedSet<u64>,
+    pub(super) unknowable: BTreeSet<u64>,
     /// One of those was read so.
     pub(super) was_stale: bool,
 }

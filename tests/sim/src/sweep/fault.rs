@@ -2,9 +2,9 @@
 
 use super::blocks::{Block, Role};
 use crate::cluster::Cluster;
-use collections::SortedSet;
 use sim_env::disk::Damage;
 use sim_env::universe::DiskId;
+use std::collections::BTreeSet;
 use std::fmt;
 use wire::BLOCK_BYTES;
 
@@ -38,7 +38,7 @@ impl Fault {
     pub(super) fn of_runs(in_use: &[Block]) -> Vec<Self> {
         let mut faults = Vec::new();
         for run_blocks in RUN_BLOCKS {
-            let mut seen = SortedSet::new();
+            let mut seen = BTreeSet::new();
             for &block in in_use {
                 if seen.insert(Block { number: block.number / run_blocks, ..block }) {
                     faults.extend(RUN_DAMAGES.map(|damage| Self::Decay { block, damage, run_blocks }));
@@ -53,7 +53,7 @@ impl Fault {
     pub(super) fn of_writes(cluster: &Cluster, in_use: &[Block]) -> Vec<Self> {
         let write_of = |block: &Block| cluster.universe.disks[block.disk].last_write_to(block.number);
         let mut faults = Vec::new();
-        let mut lost = SortedSet::new();
+        let mut lost = BTreeSet::new();
 
         for &block in in_use {
             if let Some(write) = write_of(&block)

@@ -5,11 +5,11 @@ use super::allowance::Allowance;
 use super::blocks::{self, Block, Role};
 use super::script::{LIMIT_NS, OBJECT, REST_NS, Script};
 use crate::world::Over;
-use collections::SortedSet;
 use engine_control::txn::{disks::accept_disk, want_scrub};
 use placement::trouble::{LOST, LostBlocks};
 use placement::{Live, ScrubDepth, key};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// How a case has ended rightly.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -99,7 +99,7 @@ impl Script {
         self.require(all_are_back, || format!("a node is down, or does not vote: {live:?}"))
     }
 
-    fn judge_list(&mut self, failed: &SortedSet<u64>, allowance: &Allowance) -> Result<CaseOutcome, Over> {
+    fn judge_list(&mut self, failed: &BTreeSet<u64>, allowance: &Allowance) -> Result<CaseOutcome, Over> {
         let records: Vec<(String, LostBlocks)> = self.world.cluster.board.borrow().decode(LOST);
         // An object without enough shards fails as a whole, and the list has those of its blocks that nobody has.
         let is_listed = |block: &u64| {

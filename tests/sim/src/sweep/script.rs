@@ -9,7 +9,6 @@ use crate::options::Options;
 use crate::run::Planted;
 use crate::world::{Over, World};
 use client::ClientCore;
-use collections::SortedSet;
 use engine_control::txn::change::change_settings;
 use serde::{Deserialize, Serialize};
 use sim_env::clock::{MS, Nanos, SEC};
@@ -17,6 +16,7 @@ use sim_env::disk::{SimDisk, Spindle};
 use sim_env::net::NetOptions;
 use sim_env::universe::DiskId;
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use wire::control::{MetaRequest, Write};
 use wire::shard::Code;
@@ -255,17 +255,17 @@ impl Script {
         self.world.cluster.universe.disks.iter().map(SimDisk::recorded_writes).collect()
     }
 
-    fn blocks_of(&self, is_meant: impl Fn(&WriteBatch) -> bool) -> SortedSet<u64> {
+    fn blocks_of(&self, is_meant: impl Fn(&WriteBatch) -> bool) -> BTreeSet<u64> {
         self.batches.iter().filter(|batch| is_meant(batch)).flat_map(|batch| batch.blocks.clone()).collect()
     }
 
     /// The image's blocks that the client has written.
-    pub(super) fn written_blocks(&self) -> SortedSet<u64> {
+    pub(super) fn written_blocks(&self) -> BTreeSet<u64> {
         self.blocks_of(|_| true)
     }
 
     /// The image's blocks whose writes have their records in this commit.
-    pub(super) fn recorded_in(&self, commit: Block) -> SortedSet<u64> {
+    pub(super) fn recorded_in(&self, commit: Block) -> BTreeSet<u64> {
         let disk = commit.disk;
         let write = self.world.cluster.universe.disks[disk].last_write_to(commit.number);
         self.blocks_of(|batch| {
@@ -274,8 +274,8 @@ impl Script {
     }
 
     /// The image's blocks whose writes a rollback undoes.
-    pub(super) fn forgotten_by(&self, fault: Fault) -> SortedSet<u64> {
-        let Fault::Rollback { role: Role::Drive, disk, write } = fault else { return SortedSet::new() };
+    pub(super) fn forgotten_by(&self, fault: Fault) -> BTreeSet<u64> {
+        let Fault::Rollback { role: Role::Drive, disk, write } = fault else { return BTreeSet::new() };
         self.blocks_of(|batch| write < batch.after[disk])
     }
 
@@ -321,9 +321,9 @@ impl Script {
 
     /// The blocks whose last write a rollback has left only on the host that boots last. The others cannot tell that from an ordinary
     /// power cut, after which they have to serve.
-    fn known_only_to_last_host(&self, fault: Fault) -> SortedSet<u64> {
+    fn known_only_to_last_host(&self, fault: Fault) -> BTreeSet<u64> {
         if self.scene.boot_order.is_none_or(|[.., last]| self.witnesses != [last]) {
-            return SortedSet::new();
+            return BTreeSet::new();
         }
 
         let mut blocks = self.forgotten_by(fault);

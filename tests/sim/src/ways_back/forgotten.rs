@@ -4,13 +4,13 @@ use super::Run;
 use super::tree::{Command, Volume};
 use crate::options::Options;
 use crate::world::{Over, POOL, World};
-use collections::SortedMap;
 use engine_control::forgotten::{end_skips, warnings};
 use engine_control::restored::{self, Backup};
 use engine_control::txn::{self, PoolSpec};
 use placement::skips::{Forgotten, SKIPS};
 use placement::{FailureDomain, ScrubPlan};
 use sim_env::clock::SEC;
+use std::collections::BTreeMap;
 use wire::control::{MetaRequest, Write};
 use wire::{ImageId, PoolId};
 
@@ -43,9 +43,9 @@ enum Witness {
 
 /// What the scene has left, once all hosts are back.
 struct Aftermath {
-    findings: SortedMap<ImageId, Forgotten>,
+    findings: BTreeMap<ImageId, Forgotten>,
     /// The images that must come back whole with a restore, snapshots included.
-    recoverable: SortedMap<ImageId, Volume>,
+    recoverable: BTreeMap<ImageId, Volume>,
 }
 
 fn play(script: impl FnOnce(&mut Run<'_>) -> Result<(), Over>) {
@@ -112,7 +112,7 @@ impl Run<'_> {
         // A primary's disk keeps the writes that follow, but gets no copy of their metadata.
         self.world.cluster.nodes[FORGETFUL].keeper.is_stalled = witness == Witness::Primary;
 
-        let mut findings = SortedMap::new();
+        let mut findings = BTreeMap::new();
         let snapshots = [busy, plain].map(|id| (id, (Command::Snapshot, Some(Forgotten::Change))));
         for (id, (command, finding)) in subjects.iter().copied().zip(COMMANDS).chain(snapshots) {
             match command {

@@ -3,10 +3,9 @@
 use crate::check::history::{BlockAddress, Value, recognise};
 use crate::workload::{WORK, fill_all, poisoned};
 use client::{AdminDone, ClientCore, ImageHandle, Op, OpenMode};
-use collections::SortedMap;
 use reactor::{Env, Event, IoBuf, Service};
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::rc::Rc;
 use wire::BLOCK_BYTES;
@@ -16,7 +15,7 @@ const LOOK_MS: u64 = 5;
 pub(super) const BLOCK: u64 = BLOCK_BYTES as u64;
 
 /// The blocks that are not zeroes.
-pub(super) type Blocks = SortedMap<u64, Value>;
+pub(super) type Blocks = BTreeMap<u64, Value>;
 
 /// Ranges are in blocks, unless they say otherwise.
 #[derive(Clone, Debug)]

@@ -12,7 +12,6 @@ mod tree;
 use crate::cluster::{CLUSTER, CONTROL_PORT, META_BYTES, NodeState, node_ip};
 use crate::options::Options;
 use crate::world::{Over, World};
-use collections::SortedMap;
 use consensus::region::Bootstrap;
 use engine_control::MetaCopy;
 use engine_control::restored::{self, Backup};
@@ -25,6 +24,7 @@ use sim_env::clock::{MS, SEC};
 use sim_env::disk::Contents;
 use sim_env::rng::Stream;
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use tree::{Command, Volume};
 use wire::control::{MetaReply, MetaRequest, VoterAddress};
@@ -87,7 +87,7 @@ struct Run<'a> {
     world: &'a mut World,
     rng: Stream,
     counter: Rc<RefCell<Counter>>,
-    tree: SortedMap<ImageId, Volume>,
+    tree: BTreeMap<ImageId, Volume>,
     /// For names and contents.
     serial: u64,
     /// A backup of the metadata.
@@ -124,7 +124,7 @@ impl<'a> Run<'a> {
     fn new(world: &'a mut World) -> Self {
         let rng = Stream::new(world.cluster.options.seed, "mishaps");
         let mut run =
-            Self { world, rng, counter: Rc::default(), tree: SortedMap::new(), serial: 0, file: None };
+            Self { world, rng, counter: Rc::default(), tree: BTreeMap::new(), serial: 0, file: None };
         run.start_client();
         run
     }

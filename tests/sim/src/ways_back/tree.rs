@@ -4,7 +4,6 @@ use super::hands::{BLOCK, Blocks, Failure, Script, Step};
 use super::{LIMIT_NS, Run};
 use crate::world::{Over, POOL};
 use client::OpenMode;
-use collections::SortedMap;
 use engine_control::problems::{self, ProblemKind, Scope};
 use engine_control::txn::clones::{self, NewClone};
 use engine_control::txn::snapshots::{self, NewSnapshot};
@@ -12,6 +11,7 @@ use engine_control::txn::{self, AdminError, Keys, images};
 use placement::layers::{SNAPSHOTS, Snapshot, key_of};
 use placement::{Image, ImageState, PG_STRIPE_OBJECTS, key};
 use sim_env::clock::MS;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use wire::control::MetaRequest;
 use wire::{ImageId, Layer, OBJECT_BLOCKS};
@@ -50,7 +50,7 @@ impl Contents {
 pub(super) struct Volume {
     name: String,
     head: Contents,
-    snapshots: SortedMap<Layer, (String, Contents)>,
+    snapshots: BTreeMap<Layer, (String, Contents)>,
     is_trashed: bool,
     /// It was made so shortly before the metadata was lost that no copy of that may know it.
     is_unrecorded: bool,
@@ -176,7 +176,7 @@ impl Run<'_> {
     /// Notes a new image, and writes to it.
     fn add(&mut self, image: Option<Image>, head: Contents) -> Result<Option<ImageId>, Over> {
         let Some(Image { id, name, .. }) = image else { return Ok(None) };
-        let snapshots = SortedMap::new();
+        let snapshots = BTreeMap::new();
         self.tree.insert(id, Volume { name, head, snapshots, is_trashed: false, is_unrecorded: false });
         self.change_blocks(id, false).map(|()| Some(id))
     }

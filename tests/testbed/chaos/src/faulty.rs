@@ -6,12 +6,12 @@
 
 use crate::error::ChaosError;
 use crate::isolate;
-use collections::SortedSet;
 use fuser::{
     BackgroundSession, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
     InitFlags, KernelConfig, LockOwner, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyOpen,
     ReplyWrite, Request, WriteFlags,
 };
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -56,9 +56,9 @@ enum Job {
 struct State {
     fault: Fault,
     /// Sectors that cannot be read until they are written again.
-    bad: SortedSet<u64>,
+    bad: BTreeSet<u64>,
     /// Sectors that have been written.
-    written: SortedSet<u64>,
+    written: BTreeSet<u64>,
     held: Vec<Job>,
     /// Operations that failed on purpose.
     failed: u64,
@@ -286,7 +286,7 @@ impl FaultyDisk {
         let made = OpenOptions::new().read(true).write(true).create_new(true).open(backing);
         let file = made.and_then(|file| file.set_len(bytes).map(|()| file));
         let file = file.map_err(ChaosError::io(format!("make {}", backing.display())))?;
-        let (bad, written) = (SortedSet::new(), SortedSet::new());
+        let (bad, written) = (BTreeSet::new(), BTreeSet::new());
         let state = Mutex::new(State { fault: Fault::None, bad, written, held: Vec::new(), failed: 0 });
         let shared = Arc::new(Shared { state, changed: Condvar::new(), backing: file });
         let (slowly, jobs) = channel();
@@ -354,7 +354,7 @@ impl FaultyDisk {
         count: usize,
         from: u64,
         choose: impl Fn(&[u8]) -> bool,
-    ) -> SortedSet<u64> {
+    ) -> BTreeSet<u64> {
         let skipped = state.written.len() * from.min(1000) as usize / 1000;
         let mut block = [0; SECTOR as usize];
         let mut wanted = |sector: &u64| {

@@ -12,7 +12,7 @@
 //!
 //! This module knows nothing of clusters. Times are ticks of one counter that all clients share.
 
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use thiserror::Error;
 
 /// The end of an operation that has got no answer.
@@ -115,8 +115,8 @@ impl Zone {
 
 /// Checks the history of one block, whose value before it was `BLANK`. At most one write of each value.
 pub fn check_block(block: u32, events: &[Event]) -> Result<(), Violation> {
-    let mut zones = SortedMap::new();
-    let mut writes = SortedMap::from([(BLANK, 0)]);
+    let mut zones = BTreeMap::new();
+    let mut writes = BTreeMap::from([(BLANK, 0)]);
     zones.insert(BLANK, Zone { stamp: BLANK, first_end: 0, last_start: 0 });
     for event in events.iter().filter(|event| event.access == Access::Write) {
         writes.insert(event.stamp, event.start);

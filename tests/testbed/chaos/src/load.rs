@@ -9,8 +9,8 @@ use crate::rng::Rng;
 use admin_cluster::Error;
 use admin_cluster::cluster::{Cluster, OpenImage};
 use client::{IoDone, IoError, Op, OpenMode, Options};
-use collections::SortedMap;
 use reactor::IoBuf;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -278,7 +278,7 @@ struct Worker {
     cluster: Cluster,
     image: OpenImage,
     rng: Rng,
-    pending: SortedMap<u64, Pending>,
+    pending: BTreeMap<u64, Pending>,
     events: Vec<Event>,
 }
 
@@ -305,7 +305,7 @@ impl Worker {
             cluster.enable_at_most_once();
         }
         let image = cluster.open(plan.image, OpenMode::ReadWrite)?;
-        let (pending, events) = (SortedMap::new(), Vec::new());
+        let (pending, events) = (BTreeMap::new(), Vec::new());
         Ok(Self { plan, number, timeline, cluster, image, rng, pending, events })
     }
 

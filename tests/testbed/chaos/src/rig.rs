@@ -14,13 +14,13 @@ use admin_cluster::Error;
 use admin_cluster::cluster::{Cluster, decode};
 use admin_cluster::scrape::scrape;
 use admin_reports::health::ClusterStatus;
-use collections::{SortedMap, SortedSet};
 use demo::fio::Target;
 use demo::fleet::{Fleet, FleetPlan};
 use disks::{Storage, add_faulty};
 use engine_control::txn::PoolSpec;
 use placement::{FailureDomain, Node, PgRecord, key};
 use rustix::process::Signal;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -142,11 +142,11 @@ pub struct Rig {
     pub admin: Cluster,
     programs: Programs,
     /// Nodes that ought to run.
-    running: SortedSet<usize>,
+    running: BTreeSet<usize>,
     /// Every node's second disk, where it has one.
     pub faulty: Vec<FaultyDisk>,
     /// The disks that hold the metadata of some voters, by node.
-    pub root_disks: SortedMap<usize, FaultyDisk>,
+    pub root_disks: BTreeMap<usize, FaultyDisk>,
     /// What was done to it so far.
     pub harm: Harm,
     storage: Storage,
@@ -199,9 +199,9 @@ impl Rig {
             faulty.push(add_faulty(&mut fleet, index, plan.disk_bytes)?);
         }
         let admin = Cluster::at(&fleet.controls())?;
-        let (programs, stop, running) = (programs.clone(), stop.clone(), SortedSet::new());
+        let (programs, stop, running) = (programs.clone(), stop.clone(), BTreeSet::new());
         let harm = Harm::default();
-        let root_disks = SortedMap::new();
+        let root_disks = BTreeMap::new();
         let timeout = plan.timeout;
         let mut rig = Self {
             fleet,
@@ -424,14 +424,14 @@ impl Rig {
     }
 
     /// All placement groups' records.
-    pub fn records(&mut self) -> Result<SortedMap<PgId, PgRecord>, ChaosError> {
+    pub fn records(&mut self) -> Result<BTreeMap<PgId, PgRecord>, ChaosError> {
         let items = self.admin.range(key::PGS)?;
         let pgs = items.iter().filter_map(|item| Some((key::parse_pg(&item.key)?, item)));
         pgs.map(|(pg, item)| Ok((pg, decode(item)?))).collect()
     }
 
     /// A node's slices, as it registered.
-    pub fn slices(&mut self, index: usize) -> Result<SortedSet<SliceId>, ChaosError> {
+    pub fn slices(&mut self, index: usize) -> Result<BTreeSet<SliceId>, ChaosError> {
         let found = self.admin.get::<Node>(&key::node(NodeId(index as u64 + 1)))?;
         let disks = found.map(|(node, _)| node.disks).unwrap_or_default();
         Ok(disks.iter().flat_map(|disk| disk.slices.iter().map(|slice| slice.id)).collect())

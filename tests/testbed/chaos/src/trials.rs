@@ -4,8 +4,8 @@ use crate::error::ChaosError;
 use admin_cluster::Error;
 use clap::ValueEnum;
 use cli_output::Table;
-use collections::SortedMap;
 use serde_json::json;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 use std::time::Duration;
@@ -71,8 +71,8 @@ pub struct Trial {
 pub struct Trials {
     seed: u64,
     wanted: usize,
-    by_kind: SortedMap<Kind, Vec<Trial>>,
-    skipped: SortedMap<Kind, String>,
+    by_kind: BTreeMap<Kind, Vec<Trial>>,
+    skipped: BTreeMap<Kind, String>,
 }
 
 /// The smallest value that a share of the values does not exceed. The values are sorted.
@@ -99,7 +99,7 @@ fn judge(kind: Kind, trials: &[Trial]) -> bool {
 impl Trials {
     /// None yet.
     pub fn new(seed: u64, wanted: usize) -> Self {
-        Self { seed, wanted, by_kind: SortedMap::new(), skipped: SortedMap::new() }
+        Self { seed, wanted, by_kind: BTreeMap::new(), skipped: BTreeMap::new() }
     }
 
     /// One more.
@@ -148,7 +148,7 @@ impl Trials {
 
     /// Writes everything to a file.
     pub fn write(&self, path: &Path) -> Result<(), ChaosError> {
-        let kinds: SortedMap<String, serde_json::Value> = self
+        let kinds: BTreeMap<String, serde_json::Value> = self
             .by_kind
             .iter()
             .map(|(kind, trials)| {
@@ -167,7 +167,7 @@ impl Trials {
                 (kind.to_string(), value)
             })
             .collect();
-        let skipped: SortedMap<String, &String> =
+        let skipped: BTreeMap<String, &String> =
             self.skipped.iter().map(|(kind, why)| (kind.to_string(), why)).collect();
         let root = json!({ "seed": self.seed, "trials": self.wanted, "kinds": kinds, "skipped": skipped });
         let text = serde_json::to_string_pretty(&root).map_err(|error| Error::Json(error.to_string()))?;

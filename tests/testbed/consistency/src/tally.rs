@@ -4,7 +4,7 @@ use crate::finding::{Anomaly, Checked};
 use crate::history::Evidence;
 use crate::runner::Report;
 use cli_output::Table;
-use collections::SortedMap;
+use std::collections::BTreeMap;
 
 /// A run passes only if each workload has this much.
 const EVIDENCE_MIN: Evidence = 10;
@@ -20,7 +20,7 @@ struct Row {
 pub struct Tally {
     pub rounds: u64,
     kills: u64,
-    workloads: SortedMap<&'static str, Row>,
+    workloads: BTreeMap<&'static str, Row>,
 }
 
 impl Tally {

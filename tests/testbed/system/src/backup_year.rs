@@ -20,12 +20,12 @@ mod takeovers;
 
 use crate::{TestDir, temp_dir};
 use calendar::Calendar;
-use collections::SortedMap;
 use contents::Serial;
 use disk::{Disk, Fate, State};
 use meta::date::{DAY_S, date, day_begin_ms};
 use rules::Job;
 use site::Site;
+use std::collections::BTreeMap;
 
 /// The most events between two runs.
 const EVENTS_IN_A_ROW_MAX: usize = 4;
@@ -109,7 +109,7 @@ pub struct Year {
     passive: Site,
     /// It is dropped after the sites, whose programs read its file.
     calendar: Calendar,
-    disks: SortedMap<Serial, Disk>,
+    disks: BTreeMap<Serial, Disk>,
     /// The names of the clients' keys, the oldest first. All but the last have been removed.
     client_keys: Vec<String>,
     client_key_dir: TestDir,
@@ -147,7 +147,7 @@ impl Year {
             active: Site::start("east", &calendar),
             passive: Site::start("west", &calendar),
             calendar,
-            disks: SortedMap::new(),
+            disks: BTreeMap::new(),
             client_keys: Vec::new(),
             client_key_dir: temp_dir(),
             forced_ms: 0,

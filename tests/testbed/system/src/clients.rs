@@ -2,8 +2,8 @@
 
 use crate::pace::Pace;
 use crate::pattern;
-use collections::{SortedMap, SortedSet};
 use drystone::{OpenMode, blocking};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -88,7 +88,7 @@ impl Shared {
 /// Running clients. Any error of theirs is a panic, which `finish` passes on.
 pub struct Clients {
     shared: Arc<Shared>,
-    threads: Vec<std::thread::JoinHandle<SortedMap<u64, u64>>>,
+    threads: Vec<std::thread::JoinHandle<BTreeMap<u64, u64>>>,
 }
 
 impl Clients {
@@ -140,7 +140,7 @@ impl Clients {
     }
 
     /// Stops them; the seed of what each block must hold now.
-    pub fn finish(mut self) -> SortedMap<u64, u64> {
+    pub fn finish(mut self) -> BTreeMap<u64, u64> {
         self.shared.stop.store(true, Ordering::Relaxed);
         let threads = std::mem::take(&mut self.threads);
         threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
@@ -153,8 +153,8 @@ impl Drop for Clients {
     }
 }
 
-fn run<M: Medium>(medium: &M, script: Script, shared: &Shared) -> SortedMap<u64, u64> {
-    let mut written = SortedMap::new();
+fn run<M: Medium>(medium: &M, script: Script, shared: &Shared) -> BTreeMap<u64, u64> {
+    let mut written = BTreeMap::new();
     for (block, seed) in script.writes().take_while(|_| !shared.stop.load(Ordering::Relaxed)) {
         if let Some(before) = written.get(&block) {
             let is_kept = shared.timed(|| medium.holds(block, *before));
@@ -175,12 +175,12 @@ fn run<M: Medium>(medium: &M, script: Script, shared: &Shared) -> SortedMap<u64,
 }
 
 /// Reads back what the clients wrote to image `i`.
-pub fn verify(cluster: &super::TestCluster, written: &SortedMap<u64, u64>) {
+pub fn verify(cluster: &super::TestCluster, written: &BTreeMap<u64, u64>) {
     verify_on(&cluster.client().open("i", OpenMode::ReadOnly).unwrap(), written);
 }
 
 /// The same on any medium.
-pub fn verify_on(medium: &impl Medium, written: &SortedMap<u64, u64>) {
+pub fn verify_on(medium: &impl Medium, written: &BTreeMap<u64, u64>) {
     for (block, seed) in written {
         assert!(medium.holds(*block, *seed), "block {block} lost its last acknowledged write");
     }
@@ -190,15 +190,15 @@ pub fn verify_on(medium: &impl Medium, written: &SortedMap<u64, u64>) {
 /// after that. The copy must show one moment in between: all writes up to it, and no later one.
 pub fn verify_copy<M: Medium>(copy: &M, blocks: u64, rounds: RangeInclusive<u64>) {
     let mut writes = Script { client: 0, clients: 1, blocks }.writes();
-    let mut before = SortedMap::new();
+    let mut before = BTreeMap::new();
     for (block, seed) in writes.by_ref().take(*rounds.start() as usize) {
         before.insert(block, seed);
     }
     assert!(!before.is_empty(), "the client had written nothing");
 
-    let copied: SortedMap<u64, Vec<u8>> = before.keys().map(|block| (*block, copy.read(*block))).collect();
+    let copied: BTreeMap<u64, Vec<u8>> = before.keys().map(|block| (*block, copy.read(*block))).collect();
     let differs = |block, seed| copied.get(&block).is_some_and(|data| *data != pattern(seed, M::BLOCK_BYTES));
-    let mut differing: SortedSet<u64> =
+    let mut differing: BTreeSet<u64> =
         before.iter().filter(|(block, seed)| differs(**block, **seed)).map(|(block, _)| *block).collect();
 
     // The write of a round that had not ended may be in the copy too, so there is one write for each number of the range.
@@ -224,7 +224,7 @@ mod tests {
     const BLOCKS: u64 = 8;
 
     #[derive(Default)]
-    struct Memory(RefCell<SortedMap<u64, Vec<u8>>>);
+    struct Memory(RefCell<BTreeMap<u64, Vec<u8>>>);
 
     impl Medium for Memory {
         const BLOCK_BYTES: usize = 16;

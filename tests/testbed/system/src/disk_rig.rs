@@ -150,7 +150,7 @@ impl Load {
         let client_pace = pace.clone();
         let thread = std::thread::spawn(move || {
             let image = client.open("i", OpenMode::ReadWrite).unwrap();
-            let mut written = collections::SortedMap::new();
+            let mut written = std::collections::BTreeMap::new();
             let mut read = vec![0; BLOCK];
             let mut round = 0u64;
             while !stopped.load(Ordering::Relaxed) {

@@ -1,7 +1,6 @@
 //! Clusters that lose their metadata, and what was on them.
 
 use crate::{LIMIT, TestCluster, failure, pattern, said, wait_until};
-use collections::{SortedMap, SortedSet};
 use demo::fleet::FleetNode;
 use drystone::OpenMode;
 use engine_control::Thresholds;
@@ -9,6 +8,7 @@ use engine_store::superblock::FIRST_SLICE_BYTES;
 use engine_store::{CATALOG_OFFSETS, JournalMaps, SliceSuper};
 use node::metadata_backup::{Backup, pack, read_catalogue, read_disk};
 use placement::losses::{VOLUME_LOSSES, VolumeLosses};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::process::Command;
@@ -17,7 +17,7 @@ use support_os::deadline::Deadline;
 use wire::BLOCK_BYTES;
 
 /// Images with the seed of their bytes and their size.
-pub type Contents = SortedMap<String, (u64, usize)>;
+pub type Contents = BTreeMap<String, (u64, usize)>;
 
 /// Makes an image and fills it.
 pub fn make(cluster: &TestCluster, contents: &mut Contents, name: &str, pool: &str, bytes: usize) {
@@ -145,7 +145,7 @@ pub fn confirm_within(cluster: &TestCluster, limit: Duration) {
 
 /// Three stopped nodes without metadata, and the bytes of all their images. The first has missed a rollback, a shrink, a clone, a
 /// rename, a removal, and an image's return from the trash.
-pub fn with_a_host_that_was_down() -> (TestCluster, SortedMap<&'static str, Vec<u8>>) {
+pub fn with_a_host_that_was_down() -> (TestCluster, BTreeMap<&'static str, Vec<u8>>) {
     const MIB: usize = 1 << 20;
     let mut cluster = TestCluster::start(3);
     run(&cluster, "pool create p --copies 3 --pgs 4");
@@ -182,10 +182,10 @@ pub fn with_a_host_that_was_down() -> (TestCluster, SortedMap<&'static str, Vec<
 }
 
 /// There are just these images, with just these bytes.
-pub fn assert_images(cluster: &TestCluster, expected: &SortedMap<&str, Vec<u8>>) {
+pub fn assert_images(cluster: &TestCluster, expected: &BTreeMap<&str, Vec<u8>>) {
     let listed: Vec<serde_json::Value> =
         serde_json::from_str(&run(cluster, "image ls --all --json")).unwrap();
-    let names: SortedSet<&str> = listed.iter().map(|image| image["name"].as_str().unwrap()).collect();
+    let names: BTreeSet<&str> = listed.iter().map(|image| image["name"].as_str().unwrap()).collect();
     assert_eq!(names, expected.keys().copied().collect());
     for (name, bytes) in expected {
         assert!(cluster.export(name) == *bytes, "image {name} has other contents or another size");

@@ -1,10 +1,10 @@
 //! Two clusters, and nights on which `image send` from one to the other fails.
 
 use crate::{TestCluster, binary, pattern, said, wait_until};
-use collections::SortedMap;
 use drystone::OpenMode;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
@@ -67,7 +67,7 @@ pub struct Pair {
     pub here: TestCluster,
     pub there: TestCluster,
     /// What each of the source's snapshots held, as far as they were seen.
-    contents: SortedMap<String, Vec<u8>>,
+    contents: BTreeMap<String, Vec<u8>>,
     seed: u64,
 }
 
@@ -80,7 +80,7 @@ impl Pair {
         script(&there, "pool create q --copies 1 --pgs 8");
         let here = TestCluster::with_image(1, image_bytes);
         there.settle();
-        Self { here, there, contents: SortedMap::new(), seed: 0 }
+        Self { here, there, contents: BTreeMap::new(), seed: 0 }
     }
 
     /// Writes new data.

@@ -1,9 +1,9 @@
 //! Trees of snapshots and clones: short ways to make them, and a model of their contents and space.
 
 use crate::{LIMIT, TestCluster, pattern, said, wait_until};
-use collections::{SortedMap, SortedSet};
 use drystone::OpenMode;
 use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 use support_os::deadline::Deadline;
 
@@ -59,7 +59,7 @@ impl TestCluster {
     }
 
     /// All metadata about images.
-    pub fn records(&self) -> SortedMap<String, String> {
+    pub fn records(&self) -> BTreeMap<String, String> {
         let mut admin = self.admin();
         let prefixes = ["/image", "/layers", "/snapshot", "/flattening", placement::key::HOLDS];
         prefixes
@@ -108,13 +108,13 @@ struct View {
 
 /// Random trees in pool `p`.
 pub struct Forest {
-    views: SortedMap<String, View>,
+    views: BTreeMap<String, View>,
     state: u64,
 }
 
 impl Forest {
     pub fn new(seed: u64) -> Self {
-        Self { views: SortedMap::new(), state: seed }
+        Self { views: BTreeMap::new(), state: seed }
     }
 
     fn draw(&mut self, below: usize) -> usize {
@@ -200,7 +200,7 @@ impl Forest {
     }
 
     pub fn stored_bytes(&self) -> usize {
-        self.views.values().flat_map(|view| view.blocks.iter().flatten()).collect::<SortedSet<_>>().len()
+        self.views.values().flat_map(|view| view.blocks.iter().flatten()).collect::<BTreeSet<_>>().len()
             * BLOCK
     }
 
@@ -220,7 +220,7 @@ impl Forest {
 
     fn space(&self, name: &str, head: &View) -> Value {
         let family = self.views.iter().filter(|(_, view)| view.image == head.image);
-        let mut readers: SortedMap<u64, Vec<&str>> = SortedMap::new();
+        let mut readers: BTreeMap<u64, Vec<&str>> = BTreeMap::new();
         for (name, view) in family.clone() {
             let own = view.blocks.iter().flatten().filter(|(writer, _)| *writer == head.image);
             own.for_each(|(_, seed)| readers.entry(*seed).or_default().push(name));

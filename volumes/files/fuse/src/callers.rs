@@ -1,9 +1,9 @@
 //! What the kernel says about the threads that make requests. One outside the mount's PID namespace has the number 0.
 
-use collections::SortedSet;
 use files_gateway::mount::{ProcessGroup, RunnableThread};
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process_group};
+use std::collections::BTreeSet;
 use support_os::paths::read_system_bytes;
 
 /// Places among the fields of `/proc/THREAD/stat` that follow the name.
@@ -100,7 +100,7 @@ fn is_io_worker(thread: u32) -> bool {
 
 /// This also looks at their io_uring workers, and at the mount's other threads. Those come and go, so they count as one.
 pub fn runnable_threads(threads: &[u32]) -> Vec<RunnableThread> {
-    let mut related = SortedSet::new();
+    let mut related = BTreeSet::new();
     for thread in threads {
         if !related.contains(thread) {
             related.extend(siblings(*thread));

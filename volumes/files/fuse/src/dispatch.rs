@@ -3,12 +3,12 @@
 use crate::env::{MountClient, RequestContext};
 use crate::error::Error;
 use crate::kernel::{Job, Message};
-use collections::SortedMap;
 use files_gateway::TaskId;
 use files_gateway::mount::Interrupt;
 use fuser::RequestId;
 use reactor::Event;
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ struct InFlight {
 pub struct Dispatcher {
     client: Rc<MountClient>,
     /// There is one request for each thread that waits, besides those that the kernel makes in the background.
-    in_flight: Rc<RefCell<SortedMap<RequestId, InFlight>>>,
+    in_flight: Rc<RefCell<BTreeMap<RequestId, InFlight>>>,
     is_unmounted: bool,
 }
 

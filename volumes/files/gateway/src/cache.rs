@@ -11,12 +11,12 @@ mod tombstones;
 
 use self::contents::Contents;
 use self::tombstones::Tombstones;
-use collections::SortedMap;
 use files_protocol::{
     Answer, Attr, Body, ChangeStamp, ENTRIES_MAX, Error, FileKind, Grant, Handle, Inode, NAME_BYTES_MAX, Op,
     RenameMode, Reply, SNAPSHOTS, Time,
 };
 use reactor::Mono;
+use std::collections::BTreeMap;
 
 /// All contents are dropped when this much has been added.
 const CONTENTS_BYTES_MAX: usize = 64 << 20;
@@ -44,7 +44,7 @@ pub struct Cache {
     /// `None` while the mount is not subscribed.
     valid_until: Option<Mono>,
     tombstones: Tombstones,
-    files: SortedMap<Inode, CachedFile>,
+    files: BTreeMap<Inode, CachedFile>,
     contents_bytes: usize,
 }
 

@@ -6,13 +6,13 @@ use crate::revival::call_reviving;
 use crate::snapshot_reader::SnapshotReaders;
 use crate::{FilesProtocol, WriteKind};
 use client::{AdminDone, AdminError, AdminTicket, ClientCore};
-use collections::SortedMap;
 use files_protocol::{
     Answer, Attr, Call, Credentials, Error, FileSystem, Files, Handle, IO_BYTES_MAX, IdempotencyKey, Op,
 };
 use reactor::backend::Poster;
 use reactor::{Env, Event, IoBuf, Mono};
 use std::cell::{RefCell, RefMut};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -39,15 +39,15 @@ struct FileSystemList {
 
 pub(crate) struct GatewayState {
     pub hub: Hub<FilesProtocol>,
-    pub images: SortedMap<VolumeRef, ImageState>,
+    pub images: BTreeMap<VolumeRef, ImageState>,
     pub readers: SnapshotReaders,
-    timers: SortedMap<TimerKey, Promise<()>>,
+    timers: BTreeMap<TimerKey, Promise<()>>,
     list: Option<FileSystemList>,
     next_cleanup: Mono,
 }
 
 /// Whether a volume is gone for good, or has been rolled back since a mount opened it.
-fn is_stale(hub: &Hub<FilesProtocol>, images: &SortedMap<VolumeRef, ImageState>, volume: VolumeRef) -> bool {
+fn is_stale(hub: &Hub<FilesProtocol>, images: &BTreeMap<VolumeRef, ImageState>, volume: VolumeRef) -> bool {
     let state = images.get(&volume).or_else(|| images.get(&VolumeRef::live(volume.image)));
     let Some(image) = state.and_then(ImageState::pinned_handle) else {
         return hub.catalog().is_gone(volume.image);
@@ -134,9 +134,9 @@ impl Gateway {
     pub fn start(setup: &ClientConfig) -> Result<Self, volume_client::Error> {
         let state = GatewayState {
             hub: Hub::start(setup)?,
-            images: SortedMap::new(),
+            images: BTreeMap::new(),
             readers: SnapshotReaders::default(),
-            timers: SortedMap::new(),
+            timers: BTreeMap::new(),
             list: None,
             next_cleanup: Mono(0),
         };

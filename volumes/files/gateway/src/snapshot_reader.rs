@@ -8,12 +8,11 @@
 use crate::FilesProtocol;
 use crate::gateway::GatewayState;
 use client::{ClientCore, ImageHandle, OpenMode};
-use collections::SortedMap;
 use files::{Leader, Request};
 use files_protocol::Error;
 use reactor::Mono;
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -85,7 +84,7 @@ struct QueuedSnapshot {
 
 #[derive(Default)]
 pub(crate) struct SnapshotReaders {
-    running: SortedMap<VolumeRef, SnapshotReader>,
+    running: BTreeMap<VolumeRef, SnapshotReader>,
     /// The oldest comes first. A snapshot is listed once, and only while a call waits for it.
     queue: VecDeque<QueuedSnapshot>,
 }

@@ -34,12 +34,12 @@ pub use v3::procedure;
 pub use v4::{Callback, operation};
 
 use caller::Caller;
-use collections::{SortedMap, SortedSet};
 use files_protocol::{Answer, Credentials, Files, Handle, IO_BYTES_MAX};
 use reactor::{IoBuf, Mono};
 use retransmit::{ConnectionHistory, ConnectionTag};
 use rpc::{CallHeader, MOUNT, MOUNT_V3, NFS, NFS_V3, NFS_V4, NULLPROC, PORTMAP, RpcError};
 use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::rc::{Rc, Weak};
 use wait_queues::WaitQueues;
@@ -174,8 +174,8 @@ pub struct Server<H> {
     wait_queues: WaitQueues,
     buffers: RefCell<WriteBuffers>,
     is_draining: Cell<bool>,
-    peers: RefCell<SortedMap<ConnectionTag, Weak<Peer>>>,
-    mounts: RefCell<SortedSet<mount::MountEntry>>,
+    peers: RefCell<BTreeMap<ConnectionTag, Weak<Peer>>>,
+    mounts: RefCell<BTreeSet<mount::MountEntry>>,
     /// This is never borrowed across an `await`.
     state: RefCell<v4::StateTable>,
 }

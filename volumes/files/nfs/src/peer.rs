@@ -1,11 +1,11 @@
 //! A client's connection: whose it is, and what it carries.
 
 use crate::retransmit::ConnectionHistory;
-use collections::SortedMap;
 use files_protocol::FileSystem;
 use placement::files::{Export, ExportedDirectory};
 use reactor::Mono;
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use wire::ImageId;
 
@@ -35,7 +35,7 @@ pub struct Peer {
     /// The connection has been bound to a back channel, so it may carry replies.
     pub(crate) has_back_channel: Cell<bool>,
     /// When this connection has last made its NFSv3 host a client of each leader.
-    pub(crate) joined: RefCell<SortedMap<ImageId, Mono>>,
+    pub(crate) joined: RefCell<BTreeMap<ImageId, Mono>>,
     traffic: Cell<Traffic>,
     is_congested: Cell<bool>,
 }

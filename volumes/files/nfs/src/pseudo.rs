@@ -7,8 +7,8 @@ use crate::handle::HandleFormat;
 use crate::v3::DOT_DOT_COOKIE;
 use crate::v4::synthetic_directory;
 use crate::{Host, Peer, Status, digest};
-use collections::SortedSet;
 use files_protocol::{Attr, Body, Entry, Handle, Inode, Op, Reply, SpaceUsage, Time};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use wire::ImageId;
 
@@ -49,7 +49,7 @@ impl<'a> PseudoTree<'a> {
     }
 
     /// The name and the path of each entry of a directory.
-    fn children(&self, parent: &[&'a str]) -> SortedSet<(&'a str, &[&'a str])> {
+    fn children(&self, parent: &[&'a str]) -> BTreeSet<(&'a str, &[&'a str])> {
         let depth = parent.len();
         let below = self.paths.iter().filter(|path| path.len() > depth && path.starts_with(parent));
         below.map(|path| (path[depth], &path[..=depth])).collect()

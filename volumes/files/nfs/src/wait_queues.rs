@@ -2,9 +2,9 @@
 //! Otherwise they would fill connections that other file systems share. On other connections they continue waiting.
 
 use crate::Peer;
-use collections::SortedMap;
 use reactor::Mono;
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -31,7 +31,7 @@ struct Waiter {
 struct WaitQueue {
     last_answer: Mono,
     /// The calls by ticket, and so by age. Removing a pending call tells it to give up.
-    waiters: SortedMap<u64, Waiter>,
+    waiters: BTreeMap<u64, Waiter>,
 }
 
 impl WaitQueue {
@@ -56,7 +56,7 @@ impl WaitQueue {
 
 #[derive(Default)]
 pub(crate) struct WaitQueues {
-    queues: RefCell<SortedMap<ImageId, WaitQueue>>,
+    queues: RefCell<BTreeMap<ImageId, WaitQueue>>,
     next_ticket: Cell<u64>,
 }
 
@@ -96,7 +96,7 @@ impl WaitQueues {
             let now = now();
             let mut queues = self.queues.borrow_mut();
             let queue =
-                queues.entry(image).or_insert(WaitQueue { last_answer: now, waiters: SortedMap::new() });
+                queues.entry(image).or_insert(WaitQueue { last_answer: now, waiters: BTreeMap::new() });
             if polled.is_ready() || queue.waiters.is_empty() {
                 queue.last_answer = now;
             }

@@ -8,13 +8,12 @@
 //! - Every failure changes the file system's verifier before anybody learns that the write has ended.
 
 use crate::wakers::Wakers;
-use collections::SortedMap;
 use files_protocol::{
     Answer, Attr, ClientId, Credentials, Error, FILE_BYTES_MAX, Handle, IO_BYTES_MAX, SPACE_GRANT_BYTES_MAX,
     buffer_cost,
 };
 use reactor::{IoBuf, Mono};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::task::{Context, Poll};
 use wire::ImageId;
@@ -96,7 +95,7 @@ struct FileBuffer {
     end: u64,
     queued: VecDeque<Chunk>,
     /// The ranges that are being written, by their chunks' serials.
-    in_flight: SortedMap<u64, Range<u64>>,
+    in_flight: BTreeMap<u64, Range<u64>>,
     memory_bytes: usize,
     /// A failure that no COMMIT has reported yet.
     error: Option<Error>,
@@ -152,8 +151,8 @@ struct Failures {
 pub(crate) struct WriteBuffers {
     /// This is random, so each process has its own.
     first_verifier: u64,
-    failures: SortedMap<ImageId, Failures>,
-    files: SortedMap<Handle, FileBuffer>,
+    failures: BTreeMap<ImageId, Failures>,
+    files: BTreeMap<Handle, FileBuffer>,
     /// The chunks that count as in flight, and have no task yet.
     ready: VecDeque<Chunk>,
     last_serial: u64,
@@ -201,7 +200,7 @@ impl WriteBuffers {
                 confirmed: now,
                 end: 0,
                 queued: VecDeque::new(),
-                in_flight: SortedMap::new(),
+                in_flight: BTreeMap::new(),
                 memory_bytes: 0,
                 error: None,
                 waiters: Wakers::default(),

@@ -8,15 +8,15 @@ use crate::Bug;
 use crate::lapses::{Lapses, LeasedFiles};
 use crate::leases::expiry_of;
 use crate::state::{Outcome, Progress};
-use collections::SortedSet;
 use files_protocol::{Answer, Body, Create, Error, Inode, LEASE_TERM_MS, LeaseMode, Op};
 use reactor::Mono;
+use std::collections::BTreeSet;
 use volume::{Outbox, Result, require};
 use wire::HoldNumber;
 
 pub(super) struct Grace {
     /// The last leader's holders that have not subscribed again. `None` if their table is on a lost page.
-    awaited: Option<SortedSet<u64>>,
+    awaited: Option<BTreeSet<u64>>,
     /// This is set in the first turn, so that a slow start takes no time from the holders.
     pub end: Option<Mono>,
 }
@@ -56,7 +56,7 @@ impl FileSystemVolume {
 
         let rows = db.attempt(|| db.query_all("SELECT gateway FROM holders", [], |row| row.get(0)))?;
         let awaited = rows.map(|rows| rows.into_iter().map(i64::cast_unsigned).collect());
-        if !awaited.as_ref().is_some_and(SortedSet::is_empty) {
+        if !awaited.as_ref().is_some_and(BTreeSet::is_empty) {
             self.grace = Some(Grace { awaited, end: None });
         }
         Ok(())
@@ -207,7 +207,7 @@ impl FileSystemVolume {
         let now = self.state.now.mono;
         let is_over = |grace: &mut Grace| {
             *grace.end.get_or_insert(expiry_of(now)) <= now
-                || grace.awaited.as_ref().is_some_and(SortedSet::is_empty)
+                || grace.awaited.as_ref().is_some_and(BTreeSet::is_empty)
         };
         if let Some(grace) = self.grace.take_if(is_over) {
             self.is_runnable = true;

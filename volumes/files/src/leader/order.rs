@@ -1,22 +1,22 @@
 //! Which requests must not overtake those that wait.
 
 use super::QueuedRequest;
-use collections::SortedSet;
 use files_protocol::{ClientId, Inode, Op};
+use std::collections::BTreeSet;
 
 /// What waits further up in the queue, during one pass over it.
 #[derive(Default)]
 pub(super) struct Waiting {
     /// The files with a request that waits for the leader's own work.
-    files: SortedSet<Inode>,
+    files: BTreeSet<Inode>,
     /// The changes that wait, by gateway. One that waits for a lease must not hold up its holder, which may have data to flush.
-    changes: SortedSet<(u64, Inode)>,
+    changes: BTreeSet<(u64, Inode)>,
     /// The flushes among them. They overtake their gateway's other changes, which may be waiting for just that.
-    flushes: SortedSet<(u64, Inode)>,
+    flushes: BTreeSet<(u64, Inode)>,
     /// The opens, locks and share reservations that wait for delegations. Their client's close or unlock must not overtake them.
-    client_states: SortedSet<(Option<ClientId>, Inode)>,
+    client_states: BTreeSet<(Option<ClientId>, Inode)>,
     /// The gateways whose replay has not ended.
-    replaying: SortedSet<u64>,
+    replaying: BTreeSet<u64>,
 }
 
 impl Waiting {

@@ -3,8 +3,8 @@
 use super::{Node, Origin, ROOT, Repair};
 use crate::names::FIRST_COOKIE;
 use crate::state::{NEXT_INODE, STEP_ROWS};
-use collections::{SortedMap, SortedSet};
 use files_protocol::NAME_BYTES_MAX;
+use std::collections::{BTreeMap, BTreeSet};
 use volume::repair::{Salvaged, Value};
 use volume::{Result, params};
 
@@ -187,7 +187,7 @@ impl Repair<'_> {
         ));
 
         // A new entry overwrites the inode's record of its parent, so all places are found first.
-        let mut mirrors = SortedMap::new();
+        let mut mirrors = BTreeMap::new();
         let mut places = Vec::with_capacity(nameless.len());
         for index in &nameless {
             places.push(self.mirror_parent(self.nodes[*index], top, &mut mirrors)?);
@@ -219,10 +219,10 @@ impl Repair<'_> {
     /// Repeats the path of an inode's last directory below `top`, and returns its end. `mirrors` has the directories that are repeated.
     ///
     /// The inode does not go back into the directory itself, since that could grant access: its row may name a link that was removed.
-    fn mirror_parent(&mut self, node: Node, top: u64, mirrors: &mut SortedMap<u64, u64>) -> Result<u64> {
+    fn mirror_parent(&mut self, node: Node, top: u64, mirrors: &mut BTreeMap<u64, u64>) -> Result<u64> {
         let mut mirror = top;
         let mut path = Vec::new();
-        let mut seen = SortedSet::from([ROOT, top, node.id]);
+        let mut seen = BTreeSet::from([ROOT, top, node.id]);
         let mut next = self.last_parent(node)?;
         while let Some(dir) = next.filter(|dir| seen.insert(dir.id)) {
             if let Some(known) = mirrors.get(&dir.id) {

@@ -2,7 +2,7 @@
 
 use crate::response::Response;
 use crate::signer::{ALGORITHM, Signer, sha256_hex};
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use std::io::{self, BufReader, Read, Write};
 
 /// The value of `x-amz-content-sha256` that leaves the body out of the signature.
@@ -40,13 +40,13 @@ pub struct Request {
     pub method: String,
     /// The path and the query, already encoded.
     pub target: String,
-    headers: SortedMap<String, String>,
+    headers: BTreeMap<String, String>,
     pub body: Vec<u8>,
 }
 
 impl Request {
     pub fn new(method: &str, host: &str, target: impl Into<String>) -> Self {
-        let headers = SortedMap::new();
+        let headers = BTreeMap::new();
         Self { method: method.into(), target: target.into(), headers, body: Vec::new() }.with("host", host)
     }
 

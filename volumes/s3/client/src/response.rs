@@ -1,6 +1,6 @@
 //! Responses: a view of a head that copies nothing, and a whole response from a blocking connection.
 
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, BufRead, ErrorKind, Read};
 
@@ -42,7 +42,7 @@ impl<'a> ResponseHead<'a> {
 pub struct Response {
     pub status: u16,
     /// By their names in lower case.
-    pub headers: SortedMap<String, String>,
+    pub headers: BTreeMap<String, String>,
     pub body: Vec<u8>,
 }
 

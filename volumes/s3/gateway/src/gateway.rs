@@ -2,11 +2,11 @@
 
 use crate::Store;
 use crate::buffers::BufferPool;
-use collections::SortedMap;
 use futures_util::future::LocalBoxFuture;
 use placement::files::Kind;
 use s3_protocol::{Call, Error, Reply};
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -101,7 +101,7 @@ impl ThreadState {
 #[derive(Clone)]
 pub struct Gateway {
     thread: Rc<ThreadState>,
-    stores: Rc<RefCell<SortedMap<ImageId, Store>>>,
+    stores: Rc<RefCell<BTreeMap<ImageId, Store>>>,
 }
 
 impl Gateway {

@@ -1,8 +1,8 @@
 //! Limits on the memory and time that clients can take from a gateway.
 
-use collections::SortedMap;
 use s3_protocol::Error;
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
@@ -54,7 +54,7 @@ impl Drop for MemoryReservation {
 }
 
 /// Caches values that are derived from texts. The whole text is the key, so no entry can be stale.
-pub struct MemoCache<V>(RefCell<SortedMap<String, Rc<V>>>);
+pub struct MemoCache<V>(RefCell<BTreeMap<String, Rc<V>>>);
 
 impl<V> Default for MemoCache<V> {
     fn default() -> Self {

@@ -1,14 +1,14 @@
 //! The encoding `multipart/form-data`: some fields, and then a file.
 
 use crate::error::{ErrorCode, Result, S3Error};
-use collections::SortedMap;
+use std::collections::BTreeMap;
 
 /// The limit on all that comes before the file, and again on all that comes after it.
 pub(crate) const FIELDS_BYTES_MAX: usize = 32 << 10;
 const BOUNDARY_BYTES_MAX: usize = 70;
 
 /// A form's values, by their names in lower case.
-pub(crate) type Fields = SortedMap<String, String>;
+pub(crate) type Fields = BTreeMap<String, String>;
 
 pub(crate) fn malformed() -> S3Error {
     ErrorCode::MalformedPOSTRequest

@@ -3,8 +3,8 @@
 use crate::error::{ErrorCode, Result, S3Error, ensure};
 use crate::form_data::Fields;
 use crate::time::parse_iso;
-use collections::SortedSet;
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 pub(crate) const ANY_SIZE: RangeInclusive<u64> = 0..=u64::MAX;
@@ -108,7 +108,7 @@ pub fn check(policy: &[u8], fields: &Fields, now_ms: u64) -> Result<RangeInclusi
     let policy = FormPolicy::parse(&json)?;
     ensure(now_ms <= policy.expires_ms, ErrorCode::AccessDenied, "the form's policy has expired")?;
 
-    let mut covered = SortedSet::from(EXEMPT_FIELDS);
+    let mut covered = BTreeSet::from(EXEMPT_FIELDS);
     for condition in &policy.conditions {
         if !condition.holds(fields)? {
             return Err(refused("wants another value in", &condition.field));

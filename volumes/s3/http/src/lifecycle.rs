@@ -7,8 +7,8 @@ use crate::response::Response;
 use crate::tags;
 use crate::time::parse_iso;
 use crate::xml::{Element, malformed};
-use collections::SortedSet;
 use s3_protocol::{BucketSetting, DAY_MS, RULES_MAX, Rule};
+use std::collections::BTreeSet;
 
 const DOCUMENT: &str = "lifecycle";
 /// The name of a header, and of the document that stores it. It concerns only transitions, but Terraform waits until it
@@ -129,7 +129,7 @@ fn parse_rule(element: &Element) -> Result<Rule> {
 }
 
 fn assign_missing_ids(rules: &mut [Element]) {
-    let used_ids: SortedSet<String> =
+    let used_ids: BTreeSet<String> =
         rules.iter().filter_map(|rule| rule.text("ID").map(str::to_owned)).collect();
     let free_ids = (1..).map(|number| format!("rule-{number}")).filter(|id| !used_ids.contains(id));
     let unnamed_rules = rules.iter_mut().filter(|rule| rule.text("ID").is_none_or(str::is_empty));
@@ -148,7 +148,7 @@ pub fn parse(configuration: &mut Element) -> Result<Vec<Rule>> {
     }
     assign_missing_ids(&mut configuration.children);
 
-    let mut ids = SortedSet::new();
+    let mut ids = BTreeSet::new();
     let mut enabled_rules = Vec::new();
     for element in &configuration.children {
         let rule = parse_rule(element)?;

@@ -1,6 +1,6 @@
 //! The counters of a store's requests and traffic.
 
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, PoisonError};
 
@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 #[derive(Debug, Default)]
 pub struct EndpointCounters {
     /// The count for each operation and status. The map is bounded, as both come from fixed lists.
-    requests: Mutex<SortedMap<(&'static str, u16), u64>>,
+    requests: Mutex<BTreeMap<(&'static str, u16), u64>>,
     received_bytes: AtomicU64,
     sent_bytes: AtomicU64,
     cut_downloads: AtomicU64,

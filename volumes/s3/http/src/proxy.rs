@@ -2,10 +2,10 @@
 
 use crate::policy::Policy;
 use crate::request::Request;
-use collections::SortedSet;
 use placement::files::Network;
 use s3_gateway::Store;
 use s3_protocol::{BeginReply, BeginRequest, Op, POLICY};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -81,10 +81,10 @@ impl DoubtfulPolicies {
 }
 
 #[derive(Clone, Default)]
-pub struct NotedBuckets(Arc<Mutex<SortedSet<String>>>);
+pub struct NotedBuckets(Arc<Mutex<BTreeSet<String>>>);
 
 impl NotedBuckets {
-    fn names(&self) -> MutexGuard<'_, SortedSet<String>> {
+    fn names(&self) -> MutexGuard<'_, BTreeSet<String>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -13,13 +13,13 @@ use crate::response::{Body, Chunk, Response};
 use crate::time::{self, Iso, parse_http};
 use crate::xml::XmlWriter;
 use bytes::Buf;
-use collections::SortedSet;
 use futures_util::stream::{self, StreamExt};
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::{Method, StatusCode};
 use s3_crypto::DataKey;
 use s3_gateway::ObjectReader;
 use s3_protocol::{Checksum, Details, Entry, Error, Object, PAGE_MAX, UploadId};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -360,7 +360,7 @@ pub(crate) async fn attributes(ctx: &RequestContext) -> Result<Response> {
     let Object { entry, details, .. } = ctx.object()?;
     Encryption::of_download(ctx, details)?;
 
-    let mut names = SortedSet::new();
+    let mut names = BTreeSet::new();
     for line in ctx.request.headers.get_all("x-amz-object-attributes") {
         // A line that is not text gives an empty name, which is refused below.
         names.extend(line.to_str().unwrap_or("").split(',').map(str::trim));

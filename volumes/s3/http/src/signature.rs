@@ -6,10 +6,10 @@ use crate::request::{Request, decode, encode, encode_path};
 use crate::route::is_subresource;
 use crate::time::{Iso, parse_http, parse_iso};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use collections::SortedMap;
 use ring::digest::{SHA256, digest};
 use ring::hmac::{self, HMAC_SHA1_FOR_LEGACY_USE_ONLY, HMAC_SHA256, Key};
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use subtle::ConstantTimeEq;
 
@@ -449,8 +449,8 @@ fn write_canonical_header(out: &mut Vec<u8>, request: &Request, name: &str) {
 }
 
 /// The `x-amz-*` headers that version 2 signs, including those in the query.
-fn amz_headers_v2(request: &Request) -> SortedMap<String, String> {
-    let mut headers = SortedMap::new();
+fn amz_headers_v2(request: &Request) -> BTreeMap<String, String> {
+    let mut headers = BTreeMap::new();
     for name in request.headers.keys().filter(|name| name.as_str().starts_with("x-amz-")) {
         let values =
             request.headers.get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes()));

@@ -4,8 +4,8 @@ use super::{Repair, record};
 use crate::buckets::NAME_SETTING_PREFIX;
 use crate::state::{NUMBERS_PER_MS, clamp_to_sql};
 use crate::stored::encode;
-use collections::SortedSet;
 use s3_protocol::{Bucket, BucketId, Usage, Versioning};
+use std::collections::BTreeSet;
 use volume::repair::Value;
 use volume::{Result, params};
 
@@ -89,7 +89,7 @@ pub(super) struct RepairedBucket {
     /// The numbers of its versions that were copied, and that were moved to quarantine.
     pub copied: u64,
     pub quarantined: u64,
-    pub notices: SortedSet<Notice>,
+    pub notices: BTreeSet<Notice>,
 }
 
 impl RepairedBucket {
@@ -183,7 +183,7 @@ impl Repair<'_, '_> {
 
     /// Gives each bucket a name of its own. Of two with one name, the older had been deleted.
     pub(super) fn name_buckets(&mut self) {
-        let mut taken = SortedSet::new();
+        let mut taken = BTreeSet::new();
         for (id, repaired) in self.buckets.iter_mut().rev() {
             let mut suffix = *id;
             while repaired.bucket.name.is_empty() || !taken.insert(repaired.bucket.name.clone()) {
@@ -238,7 +238,7 @@ impl Repair<'_, '_> {
             }
         }
 
-        let notices: SortedSet<&Notice> =
+        let notices: BTreeSet<&Notice> =
             self.buckets.values().flat_map(|repaired| &repaired.notices).collect();
         for notice in notices {
             let affected = self.buckets.values().filter(|repaired| repaired.notices.contains(notice));

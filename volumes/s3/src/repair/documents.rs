@@ -3,9 +3,9 @@
 use super::buckets::{Notice, Origin, RepairedBucket};
 use super::{Repair, record};
 use crate::state::clamp_to_sql;
-use collections::SortedSet;
 use s3_protocol::{DEFAULT_ENCRYPTION, ENCRYPTION, POLICY, PUBLIC_ACCESS_BLOCK, Rule};
 use serde_json::json;
+use std::collections::BTreeSet;
 use volume::repair::{Rebuild, Salvaged, Value};
 use volume::{Result, params};
 
@@ -62,7 +62,7 @@ fn closed_policy(bucket: &str, policy: Option<&str>) -> String {
 impl Repair<'_, '_> {
     pub(super) fn copy_documents(&mut self) -> Result {
         let rebuild = self.rebuild;
-        let mut known = SortedSet::new();
+        let mut known = BTreeSet::new();
         rebuild.rows(INDEX, |row| {
             known.extend(name_of(&row));
             Ok(())
@@ -100,9 +100,9 @@ impl Repair<'_, '_> {
 fn lost_documents<'a>(
     rebuild: &Rebuild<'_>,
     bucket: u64,
-    known: &'a SortedSet<DocumentName>,
+    known: &'a BTreeSet<DocumentName>,
     may_encrypt: bool,
-) -> Result<SortedSet<&'a str>> {
+) -> Result<BTreeSet<&'a str>> {
     let of_bucket = known.range((bucket, String::new())..(bucket + 1, String::new()));
     let protective =
         [POLICY, PUBLIC_ACCESS_BLOCK, LIFECYCLE].into_iter().chain(may_encrypt.then_some(ENCRYPTION));
@@ -111,7 +111,7 @@ fn lost_documents<'a>(
         !rebuild.is_whole("documents") && rebuild.may_lack(INDEX, &key)
     });
 
-    let mut lost = SortedSet::new();
+    let mut lost = BTreeSet::new();
     for name in of_bucket.map(|(_, name)| name.as_str()).chain(possible) {
         if read(rebuild, bucket, name)?.is_none() {
             lost.insert(name);
@@ -120,7 +120,7 @@ fn lost_documents<'a>(
     Ok(lost)
 }
 
-fn restrict(rebuild: &Rebuild<'_>, repaired: &mut RepairedBucket, mut lost: SortedSet<&str>) -> Result {
+fn restrict(rebuild: &Rebuild<'_>, repaired: &mut RepairedBucket, mut lost: BTreeSet<&str>) -> Result {
     let RepairedBucket { bucket, origin, notices, .. } = repaired;
     let id = bucket.id.0;
     let is_uncertain = rebuild.has_lost_commits() || *origin == Origin::Reconstructed;

@@ -4,8 +4,8 @@ use super::{BLOCK, Repair};
 use crate::extents::all_piece_lists;
 use crate::rows::column;
 use crate::stored::encode;
-use collections::SortedSet;
 use s3_protocol::{Checksum, Etag, PARTS_MAX, Placement, UploadId};
+use std::collections::BTreeSet;
 use volume::{Range, Result, params};
 
 const UPLOAD_COLUMN: usize = 0;
@@ -26,9 +26,9 @@ struct Gap {
 
 impl Repair<'_, '_> {
     /// Copies the uploads in progress, and returns their ids. One that is in any doubt is left out: its client still has the data.
-    pub(super) fn copy_uploads(&mut self) -> Result<SortedSet<u64>> {
+    pub(super) fn copy_uploads(&mut self) -> Result<BTreeSet<u64>> {
         let rebuild = self.rebuild;
-        let mut uploads = SortedSet::new();
+        let mut uploads = BTreeSet::new();
         let mut is_any_lost = !rebuild.is_whole("uploads");
 
         rebuild.rows("uploads", |row| {
@@ -53,7 +53,7 @@ impl Repair<'_, '_> {
     }
 
     /// Copies the parts that have an owner.
-    pub(super) fn copy_parts(&mut self, uploads: &SortedSet<u64>) -> Result {
+    pub(super) fn copy_parts(&mut self, uploads: &BTreeSet<u64>) -> Result {
         self.multipart_versions.sort_unstable_by_key(|version| version.upload);
 
         self.rebuild.rows("parts", |row| {
@@ -78,7 +78,7 @@ impl Repair<'_, '_> {
     }
 
     /// Copies the pieces of the parts that were copied. Those of an upload in progress are all there, or their part is left out.
-    fn copy_pieces(&mut self, uploads: &SortedSet<u64>) -> Result {
+    fn copy_pieces(&mut self, uploads: &BTreeSet<u64>) -> Result {
         let rebuild = self.rebuild;
         let lists: Vec<(u64, u64, u64)> =
             rebuild.db().query_all(all_piece_lists!(), [], |row| row.try_into())?;
@@ -86,7 +86,7 @@ impl Repair<'_, '_> {
             return Ok(());
         }
 
-        let ids: SortedSet<u64> = lists.iter().map(|(list, ..)| *list).collect();
+        let ids: BTreeSet<u64> = lists.iter().map(|(list, ..)| *list).collect();
         rebuild.rows("parts", |row| {
             // A piece never changes, so even a doubtful row is right.
             if row.uint(UPLOAD_COLUMN).is_some_and(|list| ids.contains(&list)) && !row.is_partial() {

@@ -1,9 +1,8 @@
 //! The calls that wait for the answers of one leader, and what a new connection gets again. It names no clock or socket.
 
 use crate::{AnswerOf, ChangeLog, Durability, Promise, Protocol, Replay, ReplayKey, ReplayLog};
-use collections::SortedMap;
 use reactor::Mono;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 /// The most unanswered calls that one gateway has at one leader.
 pub const IN_FLIGHT_MAX: usize = 512;
@@ -30,28 +29,28 @@ struct PendingCall<P: Protocol> {
 
 pub struct CallQueue<P: Protocol> {
     /// All calls without an answer, by id.
-    pending: SortedMap<u64, PendingCall<P>>,
+    pending: BTreeMap<u64, PendingCall<P>>,
     send_queue: VecDeque<u64>,
     /// Invariant: this is the number of pending calls that are sent.
     in_flight: usize,
     pub changes: ChangeLog<P>,
     replay_log: ReplayLog<P::Call>,
     /// The replays of what a leader that only reads has answered. They do not expire.
-    volatile_replays: SortedMap<ReplayKey, P::Call>,
+    volatile_replays: BTreeMap<ReplayKey, P::Call>,
     /// Its other volatile calls, which release locks, by id. None may be kept once a leader has granted a lock again.
-    volatile_releases: SortedMap<u64, P::Call>,
+    volatile_releases: BTreeMap<u64, P::Call>,
 }
 
 impl<P: Protocol> Default for CallQueue<P> {
     fn default() -> Self {
         Self {
-            pending: SortedMap::new(),
+            pending: BTreeMap::new(),
             send_queue: VecDeque::new(),
             in_flight: 0,
             changes: ChangeLog::default(),
             replay_log: ReplayLog::default(),
-            volatile_replays: SortedMap::new(),
-            volatile_releases: SortedMap::new(),
+            volatile_replays: BTreeMap::new(),
+            volatile_releases: BTreeMap::new(),
         }
     }
 }

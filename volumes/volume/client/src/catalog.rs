@@ -1,12 +1,12 @@
 //! What the metadata says about the volumes of one kind: their names, options, leaders and generations.
 
-use collections::SortedMap;
 use placement::files::{self, FsOptions, Kind, Leader};
 use placement::key;
 use placement::layers::{self, ImageOptions};
 use placement::losses::{KnownLosses, VOLUME_LOSSES};
 use placement::tenants::{SUSPENDED, TenantSet};
 use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use wire::control::{Change, KeyValue};
@@ -39,16 +39,16 @@ pub struct VolumeInfo {
 /// It has only the volumes that the client's key may see.
 #[derive(Default)]
 pub struct Catalog {
-    images_by_name: SortedMap<String, ImageId>,
-    options_by_key: SortedMap<String, ImageOptions>,
-    leaders: SortedMap<ImageId, Leader>,
-    generations: SortedMap<ImageId, u64>,
+    images_by_name: BTreeMap<String, ImageId>,
+    options_by_key: BTreeMap<String, ImageOptions>,
+    leaders: BTreeMap<ImageId, Leader>,
+    generations: BTreeMap<ImageId, u64>,
     suspended: TenantSet,
     pub(crate) losses: KnownLosses,
     pub(crate) loss_updates: u64,
     volumes: Option<Rc<[VolumeInfo]>>,
     /// The index of each image in `volumes`.
-    positions: SortedMap<ImageId, usize>,
+    positions: BTreeMap<ImageId, usize>,
 }
 
 /// A record that this release cannot read counts as absent.
@@ -66,7 +66,7 @@ pub fn follow_losses(losses: &mut KnownLosses, changes: &[Change]) -> bool {
 }
 
 /// Returns whether the map may have changed.
-fn insert_or_remove<K: Ord, V>(map: &mut SortedMap<K, V>, key: K, value: Option<V>) -> bool {
+fn insert_or_remove<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) -> bool {
     match value {
         Some(value) => {
             map.insert(key, value);
@@ -122,7 +122,7 @@ impl Catalog {
     }
 
     fn rebuild_list(&mut self) {
-        let options_by_image: SortedMap<ImageId, &FsOptions> =
+        let options_by_image: BTreeMap<ImageId, &FsOptions> =
             self.options_by_key.values().map(|options| (options.image, &options.fs)).collect();
 
         let mut volumes = Vec::with_capacity(self.images_by_name.len());

@@ -4,12 +4,11 @@ use crate::Error;
 use client::{
     AdminDone, ClientCore, ImageHandle, IoDone, IoError, Op, OpenMode, Options, Program, SubmitError,
 };
-use collections::{SortedMap, SortedSet};
 use drystone::{KeySource, NodeAddresses, TransportChoice};
 use net_tcp::TcpTransport;
 use reactor::backend::{CoreOptions, ForeignCore, Poster};
 use reactor::{ConnId, Env, Event, Mono, Service};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::os::fd::OwnedFd;
 use std::time::{Duration, SystemTime};
 use volume::{Now, WallTime};
@@ -60,7 +59,7 @@ pub enum WaitMode {
 /// Divides the reactor's events between the client and the loop's owner.
 struct Dispatcher {
     client: ClientCore,
-    owner_connections: SortedSet<ConnId>,
+    owner_connections: BTreeSet<ConnId>,
     owner_events: VecDeque<Event>,
 }
 
@@ -101,7 +100,7 @@ pub struct EventLoop {
     core: ForeignCore<Dispatcher>,
     /// The operations for which the client had no room, in order. Each image has its own queue, so that a volume whose pool is
     /// stopped holds up no other.
-    backlog: SortedMap<ImageHandle, VecDeque<QueuedIo>>,
+    backlog: BTreeMap<ImageHandle, VecDeque<QueuedIo>>,
     /// The completions of operations that the client has refused, and those that were put back.
     refused: VecDeque<IoDone>,
     /// The results that have come while `read_keys` waited for its own.
@@ -133,7 +132,7 @@ impl EventLoop {
     pub(crate) fn with_wait_mode(setup: &ClientConfig, wait_mode: WaitMode) -> Result<Self, Error> {
         let client = new_client(setup)?;
         let dispatcher =
-            Dispatcher { client, owner_connections: SortedSet::new(), owner_events: VecDeque::new() };
+            Dispatcher { client, owner_connections: BTreeSet::new(), owner_events: VecDeque::new() };
 
         let plan = net_rdma::Plan { choice: setup.transport, ..net_rdma::Plan::default() };
         let transport =
@@ -148,12 +147,7 @@ impl EventLoop {
             ..CoreOptions::default()
         };
         let core = ForeignCore::new(options, transport, dispatcher)?;
-        Ok(Self {
-            core,
-            backlog: SortedMap::new(),
-            refused: VecDeque::new(),
-            deferred_admin: VecDeque::new(),
-        })
+        Ok(Self { core, backlog: BTreeMap::new(), refused: VecDeque::new(), deferred_admin: VecDeque::new() })
     }
 
     /// Sends what is queued, and receives what has arrived. It sleeps only if no completion is waiting to be taken.

@@ -2,9 +2,8 @@
 //! tasks and their wakers.
 
 use async_task::{Builder, Runnable, Task};
-use collections::SortedMap;
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -34,7 +33,7 @@ impl RunQueue {
 /// Invariant: no borrow or lock is held while a future is polled or dropped, since either may spawn, wake and cancel tasks.
 #[derive(Default)]
 pub struct Executor {
-    tasks: RefCell<SortedMap<TaskId, Task<(), TaskId>>>,
+    tasks: RefCell<BTreeMap<TaskId, Task<(), TaskId>>>,
     queue: RunQueue,
     last_id: Cell<u64>,
 }

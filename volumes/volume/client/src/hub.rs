@@ -8,11 +8,10 @@ use crate::{
     Mailbox, Promise, Protocol, VolumeRef, follow_losses, promise,
 };
 use client::{AdminDone, AdminError, AdminTicket, ClientCore, ImageHandle, IoDone, IoError, LeaderNote};
-use collections::SortedMap;
 use placement::losses::Ledger;
 use reactor::session::Identity;
 use reactor::{Env, Event, IoBuf, Mono};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 use wire::access::SessionClaim;
@@ -40,15 +39,15 @@ pub struct Hub<P: Protocol> {
     pub event_loop: EventLoop,
     setup: ClientConfig,
     catalog: Catalog,
-    routes: SortedMap<VolumeRef, Route<P>>,
+    routes: BTreeMap<VolumeRef, Route<P>>,
     local_answers: AnswerMailbox<P>,
     /// The events that belong to no route.
     owner_events: VecDeque<Event>,
-    pending_io: SortedMap<u64, PendingIo>,
-    pending_owned: SortedMap<u64, Promise<IoDone>>,
+    pending_io: BTreeMap<u64, PendingIo>,
+    pending_owned: BTreeMap<u64, Promise<IoDone>>,
     /// The ledgers of the open images in which zeroes were read: see `losses`.
-    pub(crate) ledgers: SortedMap<ImageHandle, Rc<Ledger>>,
-    pending_admin: SortedMap<AdminTicket, Promise<AdminDone>>,
+    pub(crate) ledgers: BTreeMap<ImageHandle, Rc<Ledger>>,
+    pending_admin: BTreeMap<AdminTicket, Promise<AdminDone>>,
     openings: Openings,
     claim: SessionClaim,
     instance_id: u64,
@@ -73,13 +72,13 @@ impl<P: Protocol> Hub<P> {
             event_loop,
             setup: setup.clone(),
             catalog: Catalog::default(),
-            routes: SortedMap::new(),
+            routes: BTreeMap::new(),
             local_answers,
             owner_events: VecDeque::new(),
-            pending_io: SortedMap::new(),
-            pending_owned: SortedMap::new(),
-            ledgers: SortedMap::new(),
-            pending_admin: SortedMap::new(),
+            pending_io: BTreeMap::new(),
+            pending_owned: BTreeMap::new(),
+            ledgers: BTreeMap::new(),
+            pending_admin: BTreeMap::new(),
             openings: Openings::default(),
             claim,
             instance_id,

@@ -1,9 +1,9 @@
 //! Requests that wait for their volume's image to open are neither calls nor operations yet, so they are timed here.
 
 use client::{StallNote, StallTimer};
-use collections::SortedMap;
 use placement::stalls::Blocker;
 use reactor::Mono;
+use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use wire::ImageId;
 
@@ -16,7 +16,7 @@ pub struct OpeningGuard {
 #[derive(Default)]
 pub(crate) struct Openings {
     /// By rising ids.
-    waiting: SortedMap<u64, Weak<ImageId>>,
+    waiting: BTreeMap<u64, Weak<ImageId>>,
     last_sampled_id: u64,
     timer: StallTimer,
 }
@@ -38,7 +38,7 @@ impl Openings {
         self.timer.sample(now, self.waiting.range(..=self.last_sampled_id).map(|(id, _)| *id));
         self.last_sampled_id = self.waiting.last_key_value().map_or(0, |(id, _)| *id);
 
-        let mut notes = SortedMap::new();
+        let mut notes = BTreeMap::new();
         for (id, waited_ms) in self.timer.stalled() {
             let Some(image) = self.waiting.get(&id).and_then(Weak::upgrade) else { continue };
             let oldest =

@@ -7,9 +7,8 @@
 //! - The entries are in the order of their answers.
 
 use crate::Replay;
-use collections::SortedSet;
 use reactor::Mono;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 /// A leader that still answers has made durable all that it answered this long ago.
 const DURABLE_AFTER_MS: u64 = 1_000;
@@ -58,7 +57,7 @@ impl<C: Clone> ReplayLog<C> {
     /// They stay in the log, since that leader, too, may fail before it has made them durable.
     pub fn restart(&mut self, older: impl IntoIterator<Item = Replay<C>>) -> Vec<C> {
         let newest_first = std::mem::take(&mut self.entries).into_iter().rev().map(|entry| entry.replay);
-        let mut seen = SortedSet::new();
+        let mut seen = BTreeSet::new();
         for replay in newest_first.chain(older) {
             if seen.insert(replay.key) {
                 self.entries.push_front(Entry { answered_at: None, replay });

@@ -2,8 +2,8 @@
 
 use super::{DATABASE_TAG, Disk, address_of, is_blank};
 use crate::{Completion, Fault, Io};
-use collections::SortedSet;
 use placement::losses::{LEDGER_AT, LEDGER_BYTES, Ledger};
+use std::collections::BTreeSet;
 use wire::BLOCK_BYTES;
 
 /// The most pages that are remembered, and the most chunks.
@@ -15,16 +15,16 @@ const RETRY_TAG: u64 = DATABASE_TAG | 1 << 32;
 
 #[derive(Default)]
 pub(crate) struct KnownDamage {
-    pages: SortedSet<u64>,
+    pages: BTreeSet<u64>,
     /// The chunks that cannot be read as a whole.
-    chunks: SortedSet<u64>,
+    chunks: BTreeSet<u64>,
     /// The lost pages that were asked for again since the last retry.
-    wanted: SortedSet<u64>,
+    wanted: BTreeSet<u64>,
     /// SQLite has found a page that was readable, but malformed.
     pub has_malformed_page: bool,
 }
 
-fn remember(numbers: &mut SortedSet<u64>, number: u64) {
+fn remember(numbers: &mut BTreeSet<u64>, number: u64) {
     if numbers.len() >= REMEMBERED_MAX {
         numbers.pop_first();
     }

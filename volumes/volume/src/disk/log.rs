@@ -12,8 +12,8 @@
 use super::mirror::Mirror;
 use super::{Disk, LOG_AT, LOG_BYTES_MAX, OpenMode, WRITE_BYTES_MAX, copy_out, is_blank};
 use crate::{Fault, Io};
-use collections::SortedSet;
 use reactor::invariant::holds;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
@@ -44,7 +44,7 @@ pub(super) struct Log {
     /// The start of the log, as far as it was read or written.
     bytes: Vec<u8>,
     /// The numbers of the blocks that could not be read. They are blank in `bytes`.
-    unreadable: SortedSet<usize>,
+    unreadable: BTreeSet<usize>,
     /// The bytes that the next sync writes.
     dirty: Option<Range<usize>>,
     /// The offset of the last frame that SQLite's recovery has read, which is the first invalid one. It is 0 without a valid header.

@@ -20,8 +20,8 @@ use super::{
 };
 use crate::page::word_at;
 use crate::{Fault, Io};
-use collections::SortedMap;
 use reactor::invariant::holds;
+use std::collections::BTreeMap;
 use wire::BLOCK_BYTES;
 
 const WORD_BYTES: usize = 8;
@@ -44,13 +44,13 @@ pub(crate) enum LostEnd {
 #[derive(Default)]
 pub(crate) struct RestoredLog {
     /// The blocks by their addresses.
-    pub blocks: SortedMap<u64, Vec<u8>>,
+    pub blocks: BTreeMap<u64, Vec<u8>>,
     pub is_end_presumed: bool,
 }
 
 /// The offset in a log of the last frame of each page.
 #[derive(Default)]
-pub(super) struct FrameIndex(SortedMap<u32, usize>);
+pub(super) struct FrameIndex(BTreeMap<u32, usize>);
 
 impl FrameIndex {
     pub(super) fn page<'a>(&self, log: &'a [u8], number: u32) -> Option<&'a [u8]> {

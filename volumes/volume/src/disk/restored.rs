@@ -2,15 +2,15 @@
 
 use super::{Disk, LostEnd, OpenMode};
 use crate::{Completion, Device, Error, Fault, Io, Range, Result};
-use collections::SortedMap;
 use placement::losses::Ledger;
+use std::collections::BTreeMap;
 use wire::BLOCK_BYTES;
 
 struct Restored {
     device: Box<dyn Device>,
-    blocks: SortedMap<u64, Vec<u8>>,
+    blocks: BTreeMap<u64, Vec<u8>>,
     /// The addresses of the reads in flight, by their tags.
-    reads: SortedMap<u64, Range>,
+    reads: BTreeMap<u64, Range>,
 }
 
 /// Writes nothing. A longer read still fails at a block without a good copy, and has to be repeated for single blocks.
@@ -19,7 +19,7 @@ pub(crate) fn restored(device: Box<dyn Device>) -> Result<Box<dyn Device>> {
     let mut blocks = disk.restore_log(LostEnd::Leave).map_err(Error::Device)?.blocks;
     disk.load_spares().map_err(Error::Device)?;
     blocks.extend(disk.restore_pages().map_err(Error::Device)?);
-    Ok(Box::new(Restored { device: disk.device, blocks, reads: SortedMap::new() }))
+    Ok(Box::new(Restored { device: disk.device, blocks, reads: BTreeMap::new() }))
 }
 
 impl Device for Restored {

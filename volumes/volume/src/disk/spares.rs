@@ -12,9 +12,8 @@ use super::log::{HEADER_SALT, field, writes_of};
 use super::{Disk, OpenMode, SPARES_AT, address_of, is_blank, writes_of_blocks};
 use crate::page::{BtreePage, FIRST_TRUNK_OFFSET, word_at};
 use crate::{Fault, Io};
-use collections::{SortedMap, SortedSet};
 use reactor::invariant::holds;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use wire::{BLOCK_BYTES, OBJECT_BYTES, block_crc};
 
 /// The most pages that have a copy. Those nearest to the roots come first.
@@ -64,7 +63,7 @@ struct Spare {
 
 /// The copies by the numbers of their pages, which count from 1.
 #[derive(Default)]
-pub(super) struct Spares(SortedMap<u32, Spare>);
+pub(super) struct Spares(BTreeMap<u32, Spare>);
 
 impl Spares {
     pub(super) fn remove(&mut self, number: u32) {
@@ -156,8 +155,8 @@ impl Disk {
     }
 
     /// The copies of all lost pages that have one, by the addresses of those pages.
-    pub(super) fn restore_pages(&mut self) -> Result<SortedMap<u64, Vec<u8>>, Fault> {
-        let mut restored = SortedMap::new();
+    pub(super) fn restore_pages(&mut self) -> Result<BTreeMap<u64, Vec<u8>>, Fault> {
+        let mut restored = BTreeMap::new();
         for number in Vec::from_iter(self.spares.0.keys().copied()) {
             let address = address_of(u64::from(number - 1));
             if self.read_if_intact(address, BLOCK_BYTES)?.is_none_or(|page| is_blank(&page)) {
@@ -178,7 +177,7 @@ impl Disk {
         }
 
         let mut pending = VecDeque::from_iter(roots.iter().map(|(root, pages)| (*root, Role::Tree(*pages))));
-        let mut vital = SortedSet::new();
+        let mut vital = BTreeSet::new();
         let mut missing = Vec::new();
         while vital.len() < SLOTS_MAX.into()
             && let Some((number, role)) = pending.pop_front()
@@ -213,7 +212,7 @@ impl Disk {
     }
 
     fn add_spares(&mut self, pages: Vec<(u32, Vec<u8>, bool)>) -> Result<(), Fault> {
-        let taken = SortedSet::from_iter(self.spares.0.values().map(|spare| spare.slot));
+        let taken = BTreeSet::from_iter(self.spares.0.values().map(|spare| spare.slot));
         let free = (0..SLOTS_MAX).filter(|slot| !taken.contains(slot));
         holds(taken.len() + pages.len() <= SLOTS_MAX.into());
 

@@ -13,7 +13,7 @@
 use super::{DATABASE_TAG, Disk, IN_HEADER_DATABASE_SIZE_OFFSET, address_of};
 use crate::page::{FIRST_TRUNK_OFFSET, FREE_PAGE_COUNT_OFFSET, Trunk, word_at};
 use crate::{Completion, Fault, Io, Range, merged};
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use wire::BLOCK_BYTES;
 
 const TRIM_TAG: u64 = DATABASE_TAG | 1;
@@ -49,7 +49,7 @@ struct Pass {
 pub(super) struct Trim {
     pass: Option<Pass>,
     /// The trunks that have not been written since they were read. There is one for each thousand free pages.
-    trunks: SortedMap<u32, KnownTrunk>,
+    trunks: BTreeMap<u32, KnownTrunk>,
     /// The addresses of the last round, until all its discards have surely ended.
     round: Vec<Range>,
     in_flight: usize,

@@ -9,10 +9,10 @@ use crate::repair::salvage::Salvage;
 use crate::repair::salvage::blocks::perform;
 use crate::space::NEXT_ADDRESS;
 use crate::{Database, Device, Error, FIRST_FORMAT, Io, Range, Result, Space, WallTime, codec, lost, merged};
-use collections::SortedMap;
 use placement::files::{DATA_AT, VOLUME_BYTES};
 use rusqlite::{Params, params_from_iter};
 use std::cell::{Cell, Ref, RefCell};
+use std::collections::BTreeMap;
 use wire::BLOCK_BYTES;
 
 /// The caches of the new database. A transaction ends soon after its pages outgrow theirs, so this also bounds the log.
@@ -35,7 +35,7 @@ pub struct Rebuild<'a> {
     salvage: Salvage,
     target: Target,
     db: RefCell<Database>,
-    counters: RefCell<SortedMap<String, u64>>,
+    counters: RefCell<BTreeMap<String, u64>>,
     /// Only a repair marks whole blocks that the cluster takes for sound, so only then can lost marks be found again.
     was_repaired_before: bool,
     has_next_address: Cell<bool>,
@@ -68,9 +68,9 @@ impl<'a> Rebuild<'a> {
         options: Options<'a>,
     ) -> Result<Self> {
         let format = format_of(&salvage, rules.contents.format())?;
-        let mut counters = SortedMap::new();
+        let mut counters = BTreeMap::new();
         for address in COUNTERS_AT {
-            let copy: Option<SortedMap<String, u64>> =
+            let copy: Option<BTreeMap<String, u64>> =
                 codec::decode(&salvage.read(address, BLOCK_BYTES)?.bytes);
             counters.extend(copy.into_iter().flatten());
         }

@@ -15,12 +15,12 @@ use crate::page::{FIRST_TRUNK_OFFSET, FREE_PAGE_COUNT_OFFSET, Trunk, Value};
 use crate::repair::{Damage, Progress, Rules};
 use crate::{Device, Result};
 use blocks::Blocks;
-use collections::SortedMap;
 use log::{AtGap, Log};
 use pager::{Node, Pager, Record, SHADOW};
 use shape::{SCHEMA_TABLE, Shape};
 use std::cell::RefCell;
 use std::cmp::{Ordering, Reverse};
+use std::collections::BTreeMap;
 
 /// A row of the damaged database.
 #[derive(Clone, Debug)]
@@ -276,7 +276,7 @@ impl Survey<'_> {
 
     fn walk_trees(&mut self) -> Result<Vec<Tree>> {
         let mut trees = Vec::new();
-        let mut roots = SortedMap::new();
+        let mut roots = BTreeMap::new();
         let mut is_schema_whole = false;
 
         for shape in Shape::all(self.rules.contents)? {
@@ -297,8 +297,8 @@ impl Survey<'_> {
         Ok(trees)
     }
 
-    fn read_roots(&mut self, schema: &Tree) -> Result<SortedMap<String, u32>> {
-        let mut roots = SortedMap::new();
+    fn read_roots(&mut self, schema: &Tree) -> Result<BTreeMap<String, u32>> {
+        let mut roots = BTreeMap::new();
         for page in &schema.pages {
             for record in self.pager.node(*page)?.into_iter().flat_map(|node| node.records) {
                 if let [_, Value::Text(name), _, Value::Int(root), _] = record.values.as_slice() {

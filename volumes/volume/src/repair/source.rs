@@ -3,9 +3,9 @@
 
 use super::salvage::blocks::Blocks;
 use crate::{Completion, Device, Error, Fault, Io, Range, Result};
-use collections::SortedMap;
 use placement::losses::Ledger;
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use wire::BLOCK_BYTES;
 
@@ -15,7 +15,7 @@ const DAMAGED_MAX: usize = 1 << 20;
 struct Shared {
     device: Box<dyn Device>,
     /// The addresses of the reads of single blocks that are in flight, by their tags.
-    reads: SortedMap<u64, u64>,
+    reads: BTreeMap<u64, u64>,
     damaged: Vec<u64>,
 }
 
@@ -24,7 +24,7 @@ pub(super) struct Source(Rc<RefCell<Shared>>);
 
 impl Source {
     pub(super) fn new(device: Box<dyn Device>) -> Self {
-        Self(Rc::new(RefCell::new(Shared { device, reads: SortedMap::new(), damaged: Vec::new() })))
+        Self(Rc::new(RefCell::new(Shared { device, reads: BTreeMap::new(), damaged: Vec::new() })))
     }
 
     /// Fails if a block that was taken for lost can be read by now, since another run would bring back more.

@@ -5,9 +5,9 @@ use crate::Error;
 use crate::cluster::{Cluster, OpenImage};
 use crate::context::ProgressEvent;
 use client::{Op, SubmitError};
-use collections::SortedMap;
 use meta::problems::LostRange;
 use reactor::IoBuf;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
@@ -66,9 +66,9 @@ enum Slot {
 /// The ranges between the one that is delivered next and the last that was asked for, by offset.
 #[derive(Default)]
 struct ReorderWindow {
-    slots: SortedMap<u64, Slot>,
+    slots: BTreeMap<u64, Slot>,
     /// The lengths of the pending ranges that have not been submitted yet, by offset.
-    queued: SortedMap<u64, u64>,
+    queued: BTreeMap<u64, u64>,
 }
 
 impl ReorderWindow {

@@ -1,8 +1,8 @@
 //! The stored time series of used space: their format, their downsampling and their trend.
 
-use collections::SortedMap;
 use meta::date::DAY_S;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use wire::PoolId;
 
 /// How many of the newest points of a series are all kept.
@@ -46,7 +46,7 @@ impl From<StoredPoint> for [u64; 3] {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct StoredHistory {
     pub cluster: Vec<StoredPoint>,
-    pub pools: SortedMap<PoolId, Vec<StoredPoint>>,
+    pub pools: BTreeMap<PoolId, Vec<StoredPoint>>,
 }
 
 impl StoredHistory {

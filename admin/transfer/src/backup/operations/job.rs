@@ -15,7 +15,6 @@ use admin_cluster::operation::{
 use admin_cluster::plan::Plan;
 use admin_cluster::units::{ByteRate, ByteSize, Lifetime, TimeOfDay};
 use clap::Args;
-use collections::SortedMap;
 use meta::backup::txn::jobs;
 use meta::backup::txn::pull::{PullEdit, snapshot_owner};
 use meta::backup::{Job, PULLERS};
@@ -25,6 +24,7 @@ use meta::txn::snapshots::GROUP_MAX;
 use meta::txn::{AdminError, counted, some_of};
 use schemars::JsonSchema;
 use serde::Deserialize;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 /// The daily points that a new job keeps if it is given no rule.
@@ -86,7 +86,7 @@ pub struct CreateJob {
 
 impl CreateJob {
     /// `Job::keep_last` and `Job::keep`. Rules that nobody has mentioned must not cost a job that is replaced its points.
-    fn retention(&self, former: Option<&Job>) -> Result<(u32, SortedMap<u64, u32>), Error> {
+    fn retention(&self, former: Option<&Job>) -> Result<(u32, BTreeMap<u64, u32>), Error> {
         let counts = [self.keep, self.hourly, self.daily, self.weekly, self.monthly];
         require(!counts.contains(&Some(0)), "keep 0 points", "leave that rule out")?;
         if counts.iter().all(Option::is_none) {

@@ -10,7 +10,6 @@ use admin_cluster::cluster::Cluster;
 use admin_cluster::operation::{Outcome, Planned, require};
 use admin_cluster::plan::Plan;
 use admin_cluster::units::{ByteSize, TimeOfDay};
-use collections::SortedSet;
 use meta::backup::txn::{jobs, roles};
 use meta::backup::{Excerpt, JOBS, Job, Schedule, fits};
 use meta::date::{DAY_S, HOUR_S, MONTH_S, WEEK_S};
@@ -18,6 +17,7 @@ use meta::txn::snapshots::GROUP_MAX;
 use meta::txn::{counted, format_seconds, some_of};
 use placement::layers::SNAPSHOTS_MAX;
 use placement::{Node, key};
+use std::collections::BTreeSet;
 use wire::ClusterId;
 use wire::access::Key;
 
@@ -262,7 +262,7 @@ fn plan_for_source(plan: &mut Plan, job: &Job, local: &Site, remote: &Site) {
 
     // The names that new standbys need may be taken, as those of two `drystone start` are. A run frees those of its own standbys.
     let new = remote.pulled_by(job).filter(|entry| local.find_live(entry.identity()).is_none());
-    let wanted = SortedSet::from_iter(new.map(Entry::name));
+    let wanted = BTreeSet::from_iter(new.map(Entry::name));
     let in_the_way = local.live().filter(|entry| !entry.image.standby && wanted.contains(entry.name()));
     let commands = Vec::from_iter(in_the_way.map(Entry::trash_command));
     if !commands.is_empty() {

@@ -18,7 +18,6 @@ use admin_cluster::operation::{
 use admin_cluster::plan::Plan;
 use admin_reports::audit::Since;
 use clap::Args;
-use collections::SortedMap;
 use meta::backup::txn::accounts::{self as rules, Activation};
 use meta::backup::txn::copies::identity;
 use meta::backup::txn::standby::Standby;
@@ -27,6 +26,7 @@ use meta::backup::{PROMOTION, Promotion};
 use meta::txn::{counted, some_of};
 use schemars::JsonSchema;
 use serde::Deserialize;
+use std::collections::BTreeMap;
 
 /// Makes standbys writable, with their sources' settings, keys and quotas.
 #[derive(Debug, Args, Deserialize, JsonSchema)]
@@ -204,7 +204,7 @@ impl Promote {
         };
         let standbys = Vec::from_iter(local.standbys().filter(is_concerned));
         let choice = Choice::read(cluster, &standbys, None)?;
-        let points = SortedMap::from_iter(
+        let points = BTreeMap::from_iter(
             choice.all().map(|chosen| (chosen.entry.id(), identity(local.cluster, &chosen.point))),
         );
 

@@ -20,7 +20,6 @@ use admin_cluster::plan::Plan;
 use admin_cluster::{Error, Failure as _, Kind, users};
 use admin_reports::audit::Since;
 use clap::Args;
-use collections::SortedMap;
 use meta::backup::txn::accounts::{self as rules, AccountState, Activation, DormantAccount};
 use meta::backup::txn::{Batch, jobs};
 use meta::txn::{counted, some_of};
@@ -28,6 +27,7 @@ use placement::files;
 use restorer::Restorer;
 use schemars::JsonSchema;
 use serde::Deserialize;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use steps::{Occupant, Planner, Step};
 
@@ -78,7 +78,7 @@ pub struct PlannedRestore {
     destination: Contact,
     steps: Vec<Step>,
     /// The accounts that the destination gets.
-    accounts: SortedMap<String, AccountState>,
+    accounts: BTreeMap<String, AccountState>,
     /// The job pulls from the destination.
     is_source: bool,
     /// The plan's warnings.
@@ -88,7 +88,7 @@ pub struct PlannedRestore {
 /// Gives the destination these accounts. One whose name another key has there stays as it is.
 fn activate(
     destination: &mut Cluster,
-    accounts: &SortedMap<String, AccountState>,
+    accounts: &BTreeMap<String, AccountState>,
 ) -> Result<Activations, Error> {
     let names = Vec::from_iter(accounts.keys().cloned());
     Activations::commit(destination, &names, &rules::reads_own(), |keys, name| {
@@ -117,10 +117,10 @@ impl RestoreImages {
     /// Those of the dormant accounts that go with these images.
     fn accounts_for(
         &self,
-        dormant: &SortedMap<String, DormantAccount>,
+        dormant: &BTreeMap<String, DormantAccount>,
         site: &Site,
         choice: &Choice<'_>,
-    ) -> SortedMap<String, AccountState> {
+    ) -> BTreeMap<String, AccountState> {
         let is_for_all = self.images.is_empty() && self.groups.is_empty();
         let entries = choice.all().map(|chosen| chosen.entry);
         let images = Vec::from_iter(entries.map(|entry| (site.source_pool_of(entry), entry)));
@@ -171,7 +171,7 @@ impl Operation for RestoreImages {
         warnings.extend(found.warnings.iter().cloned());
 
         let is_source = destination_id == job.source;
-        let mut accounts = SortedMap::new();
+        let mut accounts = BTreeMap::new();
         if self.is_for_successor(is_source) {
             accounts = self.accounts_for(&dormant, &site, &found.choice);
         }

@@ -10,12 +10,12 @@ use admin_cluster::operation::fields::{OrNone, SecretText};
 use admin_cluster::operation::{ApplyResult, Operation, Outcome, PlanResult, Planned, RequiredRole, require};
 use admin_cluster::units::{ByteRate, Count, Lifetime, TimeOfDay};
 use clap::Args;
-use collections::SortedMap;
 use meta::backup::{Job, Schedule};
 use meta::date::{DAY_S, HOUR_S, MONTH_S, WEEK_S};
 use meta::txn::AdminError;
 use schemars::JsonSchema;
 use serde::Deserialize;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 /// Changes the settings of a backup job that are given, and leaves the others as they are.
@@ -144,7 +144,7 @@ impl SetJob {
                     every_s: 0,
                     at_s: job.at_s,
                     keep_last: 0,
-                    keep: SortedMap::new(),
+                    keep: BTreeMap::new(),
                 });
                 job.schedules.len() - 1
             }

@@ -13,7 +13,6 @@ use crate::backup::site::Snapshots;
 use crate::stream::receive::find_image;
 use admin_cluster::words::dated_name;
 use admin_cluster::{Error, Failure as _, Kind};
-use collections::SortedMap;
 use meta::backup::POINT_PREFIX;
 use meta::backup::txn::Batch;
 use meta::backup::txn::copies::identity;
@@ -24,6 +23,7 @@ use meta::txn::snapshots::GROUP_MAX;
 use meta::txn::{AdminError, Keys};
 use placement::files::is_volume;
 use placement::layers::{Snapshot, Stage};
+use std::collections::BTreeMap;
 use wire::control::MetaRequest;
 use wire::{ClusterId, ImageId, Layer};
 
@@ -250,7 +250,7 @@ impl<'a> BatchWork<'a> {
     /// Snapshots all members at once. A demoted image has its last snapshot already.
     fn take_snapshots(&mut self, keys: &Keys, remote: &Snapshots) -> Result<(), Error> {
         let mut names = Vec::new();
-        let mut by_unit: SortedMap<usize, Vec<TaskIndex>> = SortedMap::new();
+        let mut by_unit: BTreeMap<usize, Vec<TaskIndex>> = BTreeMap::new();
         for index in self.open_tasks() {
             let Task { member, standby, .. } = *self.task(index);
             let theirs = remote.of(member.remote.id());

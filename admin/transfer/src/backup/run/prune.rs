@@ -24,7 +24,6 @@ use admin_cluster::cluster::Cluster;
 use admin_cluster::context::Bar;
 use admin_cluster::data::transfer::TransferOptions;
 use admin_cluster::{Error, users};
-use collections::{SortedMap, SortedSet};
 use meta::backup::txn::copies::{self, identity};
 use meta::backup::txn::pull::{PullEdit, snapshot_owner};
 use meta::backup::txn::standby::{self, Standby};
@@ -36,6 +35,7 @@ use meta::txn::{AdminError, Keys, images};
 use placement::Image;
 use placement::layers::Snapshot;
 use reactor::invariant::holds;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::control::MetaRequest;
 use wire::{ClusterId, ImageId, Layer};
 
@@ -60,7 +60,7 @@ struct Backups<'t> {
 
 pub(super) fn both_sites<'a>(puller: &mut Puller<'a>, units: &[UnitWork<'a>]) -> Result<(), Error> {
     let tasks = Vec::from_iter(units.iter().flat_map(|unit| &unit.tasks));
-    let mut standbys = SortedMap::new();
+    let mut standbys = BTreeMap::new();
     for task in &tasks {
         // A first stream that has failed may have left a standby, whose snapshot the source has to keep.
         let standby = match task.standby {
@@ -91,7 +91,7 @@ impl Pruner<'_, '_> {
 
     /// Tells the source which of the job's snapshots have become points. It comes before the older ones are removed, so that the source
     /// always knows of one.
-    fn confirm_points(&mut self, standbys: &SortedMap<ImageId, ImageId>) -> Result<(), Error> {
+    fn confirm_points(&mut self, standbys: &BTreeMap<ImageId, ImageId>) -> Result<(), Error> {
         let mut arrived = Vec::new();
         for (image, standby) in standbys {
             let own = standby::snapshots_of(&self.keys, *standby)?;
@@ -112,10 +112,10 @@ impl Pruner<'_, '_> {
     }
 
     /// The identities of the snapshots that a later stream, in either direction, may build on or finish.
-    fn needed_at_source(&self, standby: ImageId) -> Result<SortedSet<String>, Error> {
+    fn needed_at_source(&self, standby: ImageId) -> Result<BTreeSet<String>, Error> {
         let own = standby::snapshots_of(&self.keys, standby)?;
         let last_point = own.iter().rfind(|snapshot| snapshot.is_point());
-        let mut needed = SortedSet::from_iter(
+        let mut needed = BTreeSet::from_iter(
             last_point.into_iter().chain(own.last()).map(|own| identity(self.local_cluster, own)),
         );
 
@@ -128,7 +128,7 @@ impl Pruner<'_, '_> {
     fn prune_source(
         &mut self,
         tasks: &[&Task<'_>],
-        standbys: &SortedMap<ImageId, ImageId>,
+        standbys: &BTreeMap<ImageId, ImageId>,
     ) -> Result<(), Error> {
         let owner = snapshot_owner(&self.puller.run.job.puller);
 
@@ -136,7 +136,7 @@ impl Pruner<'_, '_> {
         for image in tasks.iter().map(|task| task.member.remote.id()) {
             let needed = match standbys.get(&image) {
                 Some(standby) => self.needed_at_source(*standby)?,
-                None => SortedSet::new(),
+                None => BTreeSet::new(),
             };
             let own =
                 self.remote.of(image).iter().filter(|snapshot| snapshot.sent_to.as_ref() == Some(&owner));
@@ -213,7 +213,7 @@ impl Pruner<'_, '_> {
         let is_former_point =
             |snapshot: &Snapshot| snapshot.sent_from.is_some() && snapshot.name.starts_with(POINT_PREFIX);
         let of_users = theirs.filter(|snapshot| !snapshot.is_of_job() && !is_former_point(snapshot));
-        let of_users = SortedSet::from_iter(of_users.map(|snapshot| self.origin(snapshot)));
+        let of_users = BTreeSet::from_iter(of_users.map(|snapshot| self.origin(snapshot)));
 
         // Without a point, an incomplete one is all that there is of an image.
         let older = snapshots.split_last().map_or(&[][..], |(_, older)| older);
@@ -349,7 +349,7 @@ fn remove(
     snapshots: Vec<Snapshot>,
     plan: impl Fn(&Keys, ImageId, &[Layer]) -> Result<MetaRequest, AdminError>,
 ) -> Result<(), Error> {
-    let mut by_image: SortedMap<ImageId, Vec<Layer>> = SortedMap::new();
+    let mut by_image: BTreeMap<ImageId, Vec<Layer>> = BTreeMap::new();
     for snapshot in users::without_readers(cluster, snapshots)? {
         by_image.entry(snapshot.image).or_default().push(snapshot.lineage.layer);
     }

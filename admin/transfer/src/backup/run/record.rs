@@ -8,11 +8,11 @@ use crate::backup::source::{JobSource, change_status};
 use admin_cluster::cluster::{Cluster, Contact};
 use admin_cluster::periodic::PeriodicThread;
 use admin_cluster::{Error, Failure as _, Kind};
-use collections::SortedSet;
 use meta::backup::txn::send_history::printable;
 use meta::backup::{EXCERPT_MAX, Excerpt, JobStatus, SourceListing};
 use meta::txn::store_addresses;
 use placement::files::SERVICES;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// When a run that was given up is repeated, and when the sites are compared again while they disagree, in milliseconds.
@@ -169,6 +169,6 @@ fn master_keys(source: &mut Cluster, selection: &Selection<'_>) -> Result<Option
 
     let view = source.keys(&[SERVICES.to_owned()])?.view()?;
     let lists = Vec::from_iter(view.files.records.values().filter_map(|record| record.master_keys()));
-    let ids = SortedSet::from_iter(lists.iter().copied().flatten().map(|id| printable(id)));
+    let ids = BTreeSet::from_iter(lists.iter().copied().flatten().map(|id| printable(id)));
     Ok((!lists.is_empty()).then(|| ids.into_iter().take(MASTER_KEYS_MAX).collect()))
 }

@@ -1,12 +1,12 @@
 //! Shares the room of the target's pools among a run's streams, so that none begins that cannot end.
 
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use wire::PoolId;
 
 /// The bytes that the streams in progress may still write to each pool.
 #[derive(Default)]
-pub(super) struct Reservations(Mutex<SortedMap<PoolId, u64>>);
+pub(super) struct Reservations(Mutex<BTreeMap<PoolId, u64>>);
 
 /// Room for one stream, until this is dropped.
 pub(super) struct Reservation<'a> {
@@ -16,7 +16,7 @@ pub(super) struct Reservation<'a> {
 }
 
 impl Reservations {
-    fn by_pool(&self) -> MutexGuard<'_, SortedMap<PoolId, u64>> {
+    fn by_pool(&self) -> MutexGuard<'_, BTreeMap<PoolId, u64>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

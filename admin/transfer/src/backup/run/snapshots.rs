@@ -9,12 +9,12 @@ use crate::backup::commit::commit_to_images;
 use crate::backup::site::Snapshots;
 use crate::stream::receive::find_image;
 use admin_cluster::{Error, Failure as _, Kind};
-use collections::{SortedMap, SortedSet};
 use meta::backup::txn::copies::identity;
 use meta::backup::txn::send_history::printable;
 use meta::backup::txn::standby::Standby;
 use meta::backup::txn::user_snapshots::{self, COPIED_MAX};
 use placement::layers::{Snapshot, UserSnapshot};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{ClusterId, ImageId, Layer};
 
 /// Those of an image's snapshots that its job copies, the oldest first.
@@ -32,7 +32,7 @@ pub(super) fn missing<'s>(
     own: &[Snapshot],
     theirs: &'s [Snapshot],
 ) -> Vec<&'s Snapshot> {
-    let present = SortedSet::from_iter(own.iter().map(|copy| identity(local_cluster, copy)));
+    let present = BTreeSet::from_iter(own.iter().map(|copy| identity(local_cluster, copy)));
 
     let mut missing = wanted(theirs);
     missing.retain(|snapshot| !present.contains(&identity(run.remote.cluster, snapshot)));
@@ -102,7 +102,7 @@ pub(super) fn record(
         }
 
         let originals = wanted(theirs).into_iter();
-        let originals = SortedMap::from_iter(originals.map(|it| (identity(run.remote.cluster, it), it)));
+        let originals = BTreeMap::from_iter(originals.map(|it| (identity(run.remote.cluster, it), it)));
         for copy in local.of(standby) {
             let original = originals.get(&identity(local_cluster, copy)).copied();
             if let Some(record) = next_record(copy, original, time_ms) {

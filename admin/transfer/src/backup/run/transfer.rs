@@ -14,11 +14,11 @@ use admin_cluster::context::Bar;
 use admin_cluster::data::transfer::TransferOptions;
 use admin_cluster::periodic::PeriodicThread;
 use admin_cluster::units::ByteSize;
-use collections::{SortedMap, SortedSet};
 use meta::backup::txn::copies::identity;
 use meta::backup::txn::pull::snapshot_owner;
 use placement::layers::{LAYERS, Layers, Snapshot};
 use placement::{ImagePools, Pool};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use support_os::Stop;
 use support_os::deadline::Deadline;
@@ -238,7 +238,7 @@ fn watch(
 /// Pulls the snapshots from which new clones inherit, the oldest ancestors first, so that the clones' standbys share them. A clone
 /// whose parent cannot be had gets a full stream. Returns whether any stream was tried.
 pub(super) fn pull_parents(run: &Run<'_>, source: &mut Cluster, local: &Site) -> Result<bool, Error> {
-    let members = SortedMap::from_iter(
+    let members = BTreeMap::from_iter(
         Selection::of(run, local).members.into_iter().map(|member| (member.remote.id(), member)),
     );
     let new = Vec::from_iter(members.values().filter(|member| member.local.is_none()));
@@ -248,10 +248,10 @@ pub(super) fn pull_parents(run: &Run<'_>, source: &mut Cluster, local: &Site) ->
 
     let layers = source.list::<Layers>(LAYERS)?;
     let parent_of =
-        SortedMap::from_iter(layers.iter().filter_map(|record| Some((record.image, record.parent?))));
-    let mut seen = SortedSet::new();
+        BTreeMap::from_iter(layers.iter().filter_map(|record| Some((record.image, record.parent?))));
+    let mut seen = BTreeSet::new();
     // An image's number is higher than its parent's, so this order is that of descent.
-    let mut wanted = SortedMap::new();
+    let mut wanted = BTreeMap::new();
     for member in new {
         let Some(parent) = parent_of.get(&member.remote.id()) else { continue };
         if seen.insert((parent.image, parent.layer)) {

@@ -11,7 +11,6 @@ use crate::backup::source::{JobSource, change_status};
 use admin_cluster::Error;
 use admin_cluster::cluster::Cluster;
 use admin_cluster::words::dated_name;
-use collections::SortedSet;
 use meta::backup::txn::pull::PullEdit;
 use meta::backup::txn::roles;
 use meta::backup::txn::standby::{self, Retirement, Standby};
@@ -21,6 +20,7 @@ use meta::txn::Keys;
 use meta::txn::edit::Edit;
 use meta::txn::snapshots::GROUP_MAX;
 use placement::key;
+use std::collections::BTreeSet;
 use support_os::Stop;
 use wire::ImageId;
 use wire::control::MetaRequest;
@@ -88,7 +88,7 @@ pub(super) fn follow_source(
     members.extend(excluded.into_iter().filter(is_known));
     let renamed = members.iter().filter_map(|member| Some((member.local?, member.name())));
     let renamed = Vec::from_iter(renamed.filter(|(standby, name)| standby.name() != *name));
-    let wanted_names = SortedSet::from_iter(members.iter().map(|member| member.name()));
+    let wanted_names = BTreeSet::from_iter(members.iter().map(|member| member.name()));
     rename(run, cluster, &renamed, &wanted_names)?;
 
     let new = members.iter().filter(|member| member.local.is_none());
@@ -209,7 +209,7 @@ fn find_removed<'a>(run: &Run<'_>, source: &mut Cluster, local: &'a Site) -> Res
         }
     }
 
-    let mut confirmed: SortedSet<ImageId> = SortedSet::new();
+    let mut confirmed: BTreeSet<ImageId> = BTreeSet::new();
     for some in absent.chunks(GROUP_MAX) {
         let images = some.iter().map(|(_, image)| *image).collect();
         confirmed.extend(source.dry_run::<Vec<ImageId>>(Edit::Pull(PullEdit::FindRemoved { images }))?);
@@ -230,10 +230,10 @@ fn find_unwritten(
     run: &Run<'_>,
     cluster: &mut Cluster,
     removed: &[&Entry],
-) -> Result<SortedSet<ImageId>, Error> {
+) -> Result<BTreeSet<ImageId>, Error> {
     let should_stop = || run.is_stopped();
     let mut scanner = Scanner::new(&should_stop);
-    let mut unwritten = SortedSet::new();
+    let mut unwritten = BTreeSet::new();
 
     for entry in removed.iter().filter(|entry| entry.is_demoted()) {
         let snapshots = Snapshots::read(cluster, &[entry.id()])?;
@@ -325,7 +325,7 @@ fn rename(
     run: &Run<'_>,
     cluster: &mut Cluster,
     renamed: &[(&Entry, &str)],
-    wanted_names: &SortedSet<&str>,
+    wanted_names: &BTreeSet<&str>,
 ) -> Result<(), Error> {
     let in_the_way = renamed.iter().filter(|(standby, _)| wanted_names.contains(standby.name()));
     let aside = Vec::from_iter(

@@ -4,10 +4,10 @@ use crate::stream::bandwidth::Bandwidth;
 use crate::stream::remote::Route;
 use crate::stream::retention::RetentionPolicy;
 use admin_cluster::data::transfer::{DEFAULT_DEPTH, LostRange};
-use collections::SortedMap;
 use meta::backup::txn::standby::Upstream;
 use schemars::JsonSchema;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use wire::ImageId;
 
@@ -43,7 +43,7 @@ pub struct SendJob {
     /// The snapshot is sent only so that a clone can share it. If the target has it, its image may hold anything.
     pub is_for_clone: bool,
     /// The names of the copies of the image's ancestors, where they are not those of the ancestors.
-    pub parent_copies: SortedMap<ImageId, String>,
+    pub parent_copies: BTreeMap<ImageId, String>,
     /// The limit on what is sent.
     pub bandwidth: Option<Bandwidth>,
     /// The I/O limits of the image and of its copy do not apply, unless the key on that side is a tenant's.
@@ -78,7 +78,7 @@ impl SendJob {
             is_intermediate: false,
             flatten: false,
             is_for_clone: false,
-            parent_copies: SortedMap::new(),
+            parent_copies: BTreeMap::new(),
             bandwidth: None,
             ignore_limits: false,
             backup_job: None,

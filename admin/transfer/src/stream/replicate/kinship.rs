@@ -8,9 +8,9 @@ use crate::stream::receiver::{Renaming, Request};
 use admin_cluster::Error;
 use admin_cluster::data::changes::ChangedBlocks;
 use admin_cluster::error::StreamError;
-use collections::SortedSet;
 use meta::backup::{Replica, replica_key};
 use placement::layers::Snapshot;
+use std::collections::BTreeSet;
 
 /// A snapshot that the source inherits from, and that the target has.
 #[derive(Clone)]
@@ -24,7 +24,7 @@ pub(super) struct InheritedBase {
 
 impl SendSession<'_> {
     /// The names of the images in the target's cluster that these snapshots were taken for.
-    fn names_sent_to<'s>(&self, snapshots: impl Iterator<Item = &'s Snapshot>) -> SortedSet<String> {
+    fn names_sent_to<'s>(&self, snapshots: impl Iterator<Item = &'s Snapshot>) -> BTreeSet<String> {
         let targets = snapshots.filter_map(|snapshot| snapshot.sent_to.as_ref()?.split_once(':'));
         targets
             .filter(|(cluster, _)| *cluster == self.target_cluster)

@@ -8,14 +8,14 @@ use crate::stream::identity;
 use crate::stream::prune::VerifyMode;
 use crate::stream::receiver::{Backup, Request};
 use admin_cluster::{Error, users};
-use collections::SortedSet;
 use meta::selection::ImageSet;
 use meta::txn::AdminError;
 use placement::layers::{self, Layers, Snapshot};
+use std::collections::BTreeSet;
 
 impl SendSession<'_> {
     /// The identities of the snapshots that the next stream or a later run builds on.
-    fn needed(&self, next: Option<&PlannedStream>) -> SortedSet<String> {
+    fn needed(&self, next: Option<&PlannedStream>) -> BTreeSet<String> {
         let mut needed = Vec::new();
         needed.extend(self.common().next());
         // A user may remove a base that a user took, so the newest one that a run took is kept too.
@@ -59,15 +59,15 @@ impl SendSession<'_> {
 
     /// The identities of the snapshots that failbacks have brought to the original, and that it need not keep: the target has them, or
     /// would not keep them either. A copy that sends back keeps all, since they are its backups.
-    fn surplus_of_failbacks(&mut self) -> Result<SortedSet<String>, Error> {
+    fn surplus_of_failbacks(&mut self) -> Result<BTreeSet<String>, Error> {
         let mut returned: Vec<Snapshot> = self.source_snapshots.values().cloned().collect();
         returned
             .retain(|snapshot| self.came_from_target(snapshot) && snapshot.name.starts_with(SNAPSHOT_PREFIX));
         if returned.is_empty() || self.target_state.is_original || self.target_state.needs_all {
-            return Ok(SortedSet::new());
+            return Ok(BTreeSet::new());
         }
         if !self.cluster.options(self.image.id)?.copy_of.is_some_and(|copy| copy.is_original) {
-            return Ok(SortedSet::new());
+            return Ok(BTreeSet::new());
         }
 
         let (mut surplus, only_here): (Vec<_>, Vec<_>) = returned.iter().partition(|it| self.target_has(it));
@@ -88,7 +88,7 @@ impl SendSession<'_> {
         let backups: Vec<&Backup> =
             self.target_state.snapshots.iter().filter(|backup| backup.is_prunable).collect();
         let times: Vec<Option<u64>> = backups.iter().map(|backup| backup.time_ms).collect();
-        let by_rules = SortedSet::from_iter(self.job.keep.surplus(&times));
+        let by_rules = BTreeSet::from_iter(self.job.keep.surplus(&times));
 
         let mut surplus = Vec::new();
         for (index, Backup { snapshot, .. }) in backups.into_iter().enumerate() {
@@ -112,7 +112,7 @@ impl SendSession<'_> {
         let family: Vec<Layers> =
             self.cluster.list(&ImageSet::Family(self.image.id).in_table(layers::LAYERS))?;
         let parents = family.iter().filter_map(|record| record.parent);
-        let parents = SortedSet::from_iter(parents.map(|parent| (parent.image, parent.layer)));
+        let parents = BTreeSet::from_iter(parents.map(|parent| (parent.image, parent.layer)));
 
         surplus.retain(|backup| {
             let original = self.source_snapshots.get(&backup.id).filter(|it| !self.is_own(it));

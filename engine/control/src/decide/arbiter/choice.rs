@@ -8,10 +8,10 @@
 //! - Slowness excludes only a minority of the hosts, one of two, or one side of the border of a rack, room or site.
 
 use super::cover::{FaultGraph, Nodes};
-use collections::{SortedMap, SortedSet};
 use placement::connectivity::{FaultyLink, LinkFault};
 use placement::layout::{Level, Location};
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::NodeId;
 
 /// What the choice knows of a node.
@@ -32,7 +32,7 @@ pub(super) struct NodeTraits {
 
 pub(super) struct NetworkSituation<'a> {
     /// The nodes that are up, or have a faulty link.
-    pub nodes: &'a SortedMap<NodeId, NodeTraits>,
+    pub nodes: &'a BTreeMap<NodeId, NodeTraits>,
     /// One for each pair of nodes.
     pub links: &'a [FaultyLink],
     /// How many PGs could not serve if these nodes were down. One that would also lack current data counts twice.
@@ -124,7 +124,7 @@ impl NetworkSituation<'_> {
     }
 
     fn choose_by_links(&self) -> Choice {
-        let cheapest = |covers: SortedSet<Nodes>| covers.into_iter().min_by_key(|cover| self.cost(cover));
+        let cheapest = |covers: BTreeSet<Nodes>| covers.into_iter().min_by_key(|cover| self.cost(cover));
         let severed = self.links_beyond(Tolerance::Overload);
         let unavoidable = cheapest(self.covers(&severed)).unwrap_or_default();
 
@@ -158,7 +158,7 @@ impl NetworkSituation<'_> {
         self.links.iter().filter(|link| !tolerance.includes(link.fault)).map(ends).collect()
     }
 
-    fn covers(&self, links: &[[NodeId; 2]]) -> SortedSet<Nodes> {
+    fn covers(&self, links: &[[NodeId; 2]]) -> BTreeSet<Nodes> {
         let mut seeds = vec![self.select(|node| node.is_excluded)];
 
         // A host or domain that covers all links has an end of the first.
@@ -214,7 +214,7 @@ impl NetworkSituation<'_> {
     }
 
     fn hosts<'n>(&self, nodes: impl IntoIterator<Item = &'n NodeId>) -> usize {
-        self.traits(nodes).map(|node| &node.host).collect::<SortedSet<_>>().len()
+        self.traits(nodes).map(|node| &node.host).collect::<BTreeSet<_>>().len()
     }
 }
 

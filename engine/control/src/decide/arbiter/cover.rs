@@ -3,13 +3,13 @@
 //! Finding the smallest is NP-hard. A small graph gets all its minimal covers. A large one gets a greedy cover for each of a few seeds,
 //! which is exact for what single faults make: one bad host, or two sides that are cut apart.
 
-use collections::SortedSet;
+use std::collections::BTreeSet;
 use wire::NodeId;
 
 /// The most nodes of a graph whose subsets are all tried. It has at most 36 minimal covers.
 const EXHAUSTIVE_NODES_MAX: usize = 10;
 
-pub(super) type Nodes = SortedSet<NodeId>;
+pub(super) type Nodes = BTreeSet<NodeId>;
 
 /// Vertices are indices into `nodes`, and a cover has one flag for each.
 pub(super) struct FaultGraph {
@@ -30,7 +30,7 @@ impl FaultGraph {
     }
 
     /// At least one cover, and none from which a node could be spared. `seeds` are guesses for a large graph.
-    pub(super) fn minimal_covers(&self, seeds: &[Nodes]) -> SortedSet<Nodes> {
+    pub(super) fn minimal_covers(&self, seeds: &[Nodes]) -> BTreeSet<Nodes> {
         let covers: Vec<Vec<bool>> = if self.nodes.len() <= EXHAUSTIVE_NODES_MAX {
             let subset = |bits: u32| Vec::from_iter(self.vertices().map(|vertex| bits >> vertex & 1 == 1));
             (0..1 << self.nodes.len()).map(subset).filter(|cover| self.is_minimal_cover(cover)).collect()

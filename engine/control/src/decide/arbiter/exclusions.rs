@@ -18,11 +18,11 @@ use crate::periods::{
     VERDICT_REVIEW_MS,
 };
 use crate::view::View;
-use collections::SortedMap;
 use meta::domains::domains_without;
 use placement::connectivity::{Evidence, ExcludedDomain, Exclusion, FaultyLink, NetworkVerdict};
 use reactor::Mono;
 use reactor::invariant::OrBug;
+use std::collections::BTreeMap;
 use wire::NodeId;
 
 /// The most exclusions that name their links. This keeps the verdict within one value of the store for 800 excluded nodes.
@@ -48,7 +48,7 @@ pub(super) struct Exclusions {
     verdict: NetworkVerdict,
     links: FaultyLinks,
     /// Each with the time at which it began.
-    standings: SortedMap<NodeId, (Standing, Mono)>,
+    standings: BTreeMap<NodeId, (Standing, Mono)>,
     last_occasion: Option<Occasion>,
     /// When everybody was last known to be slow.
     widespread_at: Mono,
@@ -61,7 +61,7 @@ impl Exclusions {
         Self {
             verdict,
             links: FaultyLinks::default(),
-            standings: SortedMap::new(),
+            standings: BTreeMap::new(),
             last_occasion: None,
             widespread_at: now,
             settle_until: now.plus_ms(LEADER_SETTLE_MS),
@@ -218,8 +218,8 @@ impl Exclusions {
     }
 
     /// The links from each excluded node to those that take part, as far as their faults are not tolerated.
-    fn evidence(&self) -> SortedMap<NodeId, Evidence> {
-        let mut evidence: SortedMap<NodeId, Evidence> = SortedMap::new();
+    fn evidence(&self) -> BTreeMap<NodeId, Evidence> {
+        let mut evidence: BTreeMap<NodeId, Evidence> = BTreeMap::new();
         let tolerance = self.tolerance();
         for link in self.links.all().filter(|link| !tolerance.includes(link.fault)) {
             let node = match [link.reporter, link.peer].map(|end| self.is_excluded(end)) {

@@ -6,9 +6,9 @@
 use super::choice::{Tolerance, ends};
 use super::cover::Nodes;
 use crate::view::View;
-use collections::SortedMap;
 use placement::connectivity::{EVIDENCE_LINKS_MAX, Evidence, FaultyLink, LinkFault, PeerFault};
 use reactor::Mono;
+use std::collections::BTreeMap;
 use wire::NodeId;
 
 /// How long a link waits to be judged.
@@ -40,7 +40,7 @@ struct TrackedLink {
 
 #[derive(Default)]
 pub(super) struct FaultyLinks {
-    links: SortedMap<[NodeId; 2], TrackedLink>,
+    links: BTreeMap<[NodeId; 2], TrackedLink>,
     is_cut_unconfirmed: bool,
     cuts_changed_at: Mono,
     changed_at: Mono,
@@ -50,8 +50,8 @@ pub(super) struct FaultyLinks {
 }
 
 /// The worse report of each link. That a node which is down does not answer says nothing about the network.
-fn reported(view: &View) -> SortedMap<[NodeId; 2], FaultyLink> {
-    let mut links = SortedMap::new();
+fn reported(view: &View) -> BTreeMap<[NodeId; 2], FaultyLink> {
+    let mut links = BTreeMap::new();
     for (&reporter, report) in view.connectivity.reports() {
         for (&peer, &PeerFault { fault, path }) in &report.peers {
             let is_explained = !view.live().contains_key(&peer)

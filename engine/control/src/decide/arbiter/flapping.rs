@@ -2,9 +2,8 @@
 
 use crate::periods::{COMMON_OUTAGE_SETTLE_MS, FLAPPING_WINDOW_MS, OVERLOAD_MS};
 use crate::view::View;
-use collections::SortedMap;
 use reactor::{Mono, was_paused};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use wire::{NodeId, SessionId};
 
 /// A process is flapping when it has come back this often within `FLAPPING_WINDOW_MS`.
@@ -22,7 +21,7 @@ struct LeaseHistory {
 
 #[derive(Default)]
 pub(super) struct LostLeases {
-    nodes: SortedMap<NodeId, LeaseHistory>,
+    nodes: BTreeMap<NodeId, LeaseHistory>,
     overloaded_until: Mono,
 }
 

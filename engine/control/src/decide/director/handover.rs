@@ -14,10 +14,10 @@
 //! - At most `HAND_OVERS` are in progress, and each has a deadline.
 
 use crate::periods::{CONSENT_MS, HAND_OVER_AFTER_MS, HAND_OVER_PAUSE};
-use collections::SortedMap;
 use placement::PgRecord;
 use reactor::invariant::holds;
 use reactor::{Mono, Retry};
+use std::collections::BTreeMap;
 use wire::{PgId, SliceId};
 
 /// Hand-overs at once: each stops its PG for some milliseconds.
@@ -58,8 +58,8 @@ pub enum ConsentWait {
 #[derive(Debug, Default)]
 pub struct HandOvers {
     /// PGs that would like another primary, and since when.
-    wanted: SortedMap<PgId, WantedHandover>,
-    in_progress: SortedMap<PgId, PendingHandover>,
+    wanted: BTreeMap<PgId, WantedHandover>,
+    in_progress: BTreeMap<PgId, PendingHandover>,
     /// No hand-over begins before then.
     retry: Retry,
     /// The last hand-over has succeeded: several at once may be tried.

@@ -6,9 +6,9 @@
 //! not bind the next. Where nobody serves there is nothing to stop, and the pause stays short.
 
 use crate::periods::HOLD_DOWN;
-use collections::{SortedMap, SortedSet};
 use placement::PgRecord;
 use reactor::{Mono, Probation};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{PgId, SliceId};
 
 #[derive(Clone, Copy, Debug)]
@@ -40,9 +40,9 @@ impl HoldDown {
 
 #[derive(Debug, Default)]
 pub struct HoldDowns {
-    holds: SortedMap<(PgId, SliceId), HoldDown>,
+    holds: BTreeMap<(PgId, SliceId), HoldDown>,
     /// When something about a hold changes.
-    deadlines: SortedSet<(Mono, PgId, SliceId)>,
+    deadlines: BTreeSet<(Mono, PgId, SliceId)>,
 }
 
 impl HoldDowns {
@@ -62,7 +62,7 @@ impl HoldDowns {
     }
 
     /// Members that are not to be taken back into a PG with this record yet.
-    pub fn of(&self, pg: PgId, record: Option<&PgRecord>, now: Mono) -> SortedSet<SliceId> {
+    pub fn of(&self, pg: PgId, record: Option<&PgRecord>, now: Mono) -> BTreeSet<SliceId> {
         let holds = self.holds.range((pg, SliceId(0))..=(pg, SliceId(u64::MAX)));
         let bound = holds.filter(|(_, hold)| hold.binds(record, now)).map(|((_, slice), _)| *slice);
 
@@ -72,8 +72,8 @@ impl HoldDowns {
     }
 
     /// The PGs to decide again: a hold of theirs is over, or would be if nobody served.
-    pub fn due(&mut self, now: Mono) -> SortedSet<PgId> {
-        let mut pgs = SortedSet::new();
+    pub fn due(&mut self, now: Mono) -> BTreeSet<PgId> {
+        let mut pgs = BTreeSet::new();
         while let Some(&(at, pg, slice)) = self.deadlines.first().filter(|(at, ..)| *at <= now) {
             self.deadlines.remove(&(at, pg, slice));
             let Some(hold) = self.holds.get(&(pg, slice)) else { continue };

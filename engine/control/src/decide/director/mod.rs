@@ -36,7 +36,6 @@ use reactor::invariant::holds;
 pub use route_table::RouteSummary;
 
 use bundle::Bundle;
-use collections::{SortedMap, SortedSet};
 use handover::{ConsentWait, HandOvers, HandoverReason};
 use hold_down::HoldDowns;
 use pg_record::{PgSituation, begin_hand_over};
@@ -45,6 +44,7 @@ use reactor::Mono;
 use route_table::RouteTable;
 use space::SpaceWatch;
 use split::{SplitOutcome, SplitTracker};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use wire::control::{Compare, MetaReply, MetaRequest, Write};
 use wire::{NodeId, PgId, PoolId, Revision, SessionId, SliceId};
@@ -97,7 +97,7 @@ struct PoolTargets {
     /// Only a coded pool has positions.
     positions: Vec<Positions>,
     /// The slices that have given their copies up since.
-    evicted: SortedMap<u32, SliceId>,
+    evicted: BTreeMap<u32, SliceId>,
 }
 
 /// A placement in progress.
@@ -119,36 +119,36 @@ struct LeaderState {
     /// No transaction is planned before then.
     paused_until: Mono,
     /// Nodes that have gone since this director began to lead.
-    lost: SortedSet<NodeId>,
+    lost: BTreeSet<NodeId>,
     /// The PGs that have to be decided.
-    dirty: SortedSet<PgId>,
+    dirty: BTreeSet<PgId>,
     /// The PGs that need a new epoch because a member has a new session.
-    restarted: SortedSet<PgId>,
+    restarted: BTreeSet<PgId>,
     /// The pools that may lack PGs, or be ready for removal.
-    dirty_pools: SortedSet<PoolId>,
+    dirty_pools: BTreeSet<PoolId>,
     /// What the targets were computed from.
     topology: Arc<Topology>,
     /// Nodes that are to keep no copies.
-    emptied: SortedSet<NodeId>,
+    emptied: BTreeSet<NodeId>,
     /// Nodes that are marked out.
-    out: SortedSet<NodeId>,
+    out: BTreeSet<NodeId>,
     /// Slices that failed in the processes of their nodes seen last, or may have (`infer_failures_of_absent`). A node that is
     /// down has not repaired them.
-    failed: SortedMap<NodeId, Vec<SliceId>>,
+    failed: BTreeMap<NodeId, Vec<SliceId>>,
     placing: Option<Placing>,
     /// The pools that have to be placed again.
-    retarget: SortedSet<PoolId>,
-    targets: SortedMap<PoolId, PoolTargets>,
-    problems: SortedMap<PoolId, PlacementError>,
+    retarget: BTreeSet<PoolId>,
+    targets: BTreeMap<PoolId, PoolTargets>,
+    problems: BTreeMap<PoolId, PlacementError>,
     space: SpaceWatch,
     hold_downs: HoldDowns,
     routes: RouteTable,
     hand_overs: HandOvers,
     splits: SplitTracker,
-    in_flight: SortedMap<u64, Batch>,
-    busy: SortedSet<PgId>,
+    in_flight: BTreeMap<u64, Batch>,
+    busy: BTreeSet<PgId>,
     /// Only for `Bug::DemoteBeforeLeaseExpiry`: the nodes that somebody could not reach.
-    unreachable: SortedSet<NodeId>,
+    unreachable: BTreeSet<NodeId>,
 }
 
 impl Director {
@@ -474,7 +474,7 @@ impl LeaderState {
     fn plan_pool(&mut self, view: &View, id: PoolId) -> Option<MetaRequest> {
         let pool = view.pools().get(&id)?;
         if !pool.removing {
-            let known: SortedSet<u32> = view.pgs_of_pool(id).map(|(pg, _)| pg.index).collect();
+            let known: BTreeSet<u32> = view.pgs_of_pool(id).map(|(pg, _)| pg.index).collect();
             if known.len() < pool.pg_count as usize {
                 let missing = (0..pool.pg_count).filter(|index| !known.contains(index));
                 self.dirty.extend(missing.map(|index| PgId { pool: id, index }));

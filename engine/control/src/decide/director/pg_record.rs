@@ -25,13 +25,13 @@ use super::routing::{self, Route, Router};
 use super::salvage::{salvage, without_given_up};
 use crate::planted::{Bug, Planted};
 use crate::view::{PgEntry, View};
-use collections::SortedSet;
 use meta::membership::{Membership, counting_scheme, protected_minimum};
 use meta::pg::has_minimum;
 pub use meta::pg::{begin_hand_over, may_serve};
 use placement::absentee::AbsenteeUpdate;
 use placement::{PgRecord, PgTarget, Pool, Scheme};
 use reactor::invariant::holds;
+use std::collections::BTreeSet;
 use wire::{Epoch, NodeId, SessionId, SliceId};
 
 /// What a decision depends on besides the record.
@@ -46,9 +46,9 @@ pub struct PgSituation<'a> {
     /// The director, or everything, has just begun: members that are not here yet are on their way.
     pub settling: bool,
     /// Nodes that have gone since it began: they are not on their way.
-    pub lost: &'a SortedSet<NodeId>,
+    pub lost: &'a BTreeSet<NodeId>,
     /// Members that are not to be taken back yet.
-    pub held: &'a SortedSet<SliceId>,
+    pub held: &'a BTreeSet<SliceId>,
     /// What the network means for the PG: the result of `find_route`.
     pub route: Option<&'a Route>,
     /// Members that will never be back.
@@ -89,7 +89,7 @@ impl PgSituation<'_> {
         }
 
         let record = &self.retargeted(old);
-        let acting_without = &|omitted: &SortedSet<SliceId>| {
+        let acting_without = &|omitted: &BTreeSet<SliceId>| {
             PgSituation { held: &(self.held | omitted), ..*self }.acting(record, PrimaryFence::Free)
         };
         let resigned = old.acting.first().copied().filter(|_| self.consent);
@@ -141,7 +141,7 @@ impl PgSituation<'_> {
         if may_act || self.settling || !self.gone.may_go_on_without(self.scheme(), old) {
             return None;
         }
-        salvage(self.view, self.scheme(), old, &SortedSet::new(), true)
+        salvage(self.view, self.scheme(), old, &BTreeSet::new(), true)
     }
 
     /// Placement wants two slices that have one position: the record that forgets the less useful one, so that the next can
@@ -403,7 +403,7 @@ pub fn finish_hand_over(view: &View, entry: &PgEntry, pool: &Pool, own: SessionI
         pool,
         aim: &PgTarget::of(record),
         settling: false,
-        lost: &SortedSet::new(),
+        lost: &BTreeSet::new(),
         held: &held,
         route: None,
         gone: &RetiredSlices::default(),

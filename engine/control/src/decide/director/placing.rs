@@ -3,9 +3,9 @@
 use super::{LeaderState, Placing, PoolTargets};
 use crate::planted::{Bug, Planted};
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use meta::placing::{assigner_of, fits};
 use placement::{LOOKS_PER_STEP, Pool, Topology};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use wire::{NodeId, PgId, PoolId, SliceId};
 
@@ -61,7 +61,7 @@ impl LeaderState {
         Arc::new(view.topology().only(|spot| sound.spot(spot.slice).is_some() || is_only_suspect(spot.slice)))
     }
 
-    fn all_but(view: &View, failed: &SortedSet<SliceId>) -> Arc<Topology> {
+    fn all_but(view: &View, failed: &BTreeSet<SliceId>) -> Arc<Topology> {
         Arc::new(view.topology().only(|spot| !failed.contains(&spot.slice)))
     }
 
@@ -120,7 +120,7 @@ impl LeaderState {
         }
         self.targets.insert(
             *id,
-            PoolTargets { slices: wanted, positions: assigner.positions(), evicted: SortedMap::new() },
+            PoolTargets { slices: wanted, positions: assigner.positions(), evicted: BTreeMap::new() },
         );
     }
 

@@ -3,24 +3,24 @@
 use super::absentees;
 use super::routing::{self, Route};
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{NodeId, PgId, SliceId};
 
 /// What the routes of all PGs add up to. It becomes a part of the verdict.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RouteSummary {
     /// The excluded nodes that some PG needs.
-    pub needed: SortedSet<NodeId>,
+    pub needed: BTreeSet<NodeId>,
     pub partitioned_pgs: u32,
 }
 
 #[derive(Default)]
 pub(super) struct RouteTable {
-    routes: SortedMap<PgId, Route>,
+    routes: BTreeMap<PgId, Route>,
     // What the routes were computed from.
     generation: u64,
-    excluded: SortedSet<NodeId>,
-    missed: SortedSet<NodeId>,
+    excluded: BTreeSet<NodeId>,
+    missed: BTreeSet<NodeId>,
 }
 
 impl RouteTable {
@@ -36,9 +36,9 @@ impl RouteTable {
     }
 
     /// Returns the PGs whose routes may have changed since the last call.
-    pub(super) fn follow(&mut self, view: &View) -> SortedSet<PgId> {
-        let mut excluded = SortedSet::new();
-        let mut missed = SortedSet::new();
+    pub(super) fn follow(&mut self, view: &View) -> BTreeSet<PgId> {
+        let mut excluded = BTreeSet::new();
+        let mut missed = BTreeSet::new();
         if routing::is_in_force(view) {
             excluded.extend(view.connectivity.verdict().excluded.keys());
             missed.extend(view.troubles().missed_nodes().keys());
@@ -46,7 +46,7 @@ impl RouteTable {
 
         let generation = view.connectivity.generation();
         if generation == self.generation && excluded == self.excluded && missed == self.missed {
-            return SortedSet::new();
+            return BTreeSet::new();
         }
 
         let mut outdated: Vec<PgId> = self.routes.keys().copied().collect();

@@ -10,22 +10,22 @@
 //! - A report counts only for a link that has an excluded end. The arbiter has yet to judge the others.
 
 use crate::view::{Drawback, View};
-use collections::SortedSet;
 use meta::membership::Shortfall;
 use meta::pg::may_serve;
 use placement::connectivity::LinkFault;
 use placement::{PgRecord, Pool};
+use std::collections::BTreeSet;
 use wire::{NodeId, SliceId};
 
 /// What the network means for a PG.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Route {
     /// The members that are up and do not act.
-    pub omitted: SortedSet<SliceId>,
+    pub omitted: BTreeSet<SliceId>,
     /// The members in sync that are not to be primary.
-    pub avoided: SortedSet<SliceId>,
+    pub avoided: BTreeSet<SliceId>,
     /// The excluded nodes that act all the same.
-    pub needed: SortedSet<NodeId>,
+    pub needed: BTreeSet<NodeId>,
     /// Enough members are up, and none reaches enough of the others.
     pub is_partitioned: bool,
 }
@@ -48,8 +48,8 @@ struct PrimaryCost {
 struct Candidate {
     primary: SliceId,
     cost: PrimaryCost,
-    omitted: SortedSet<SliceId>,
-    needed: SortedSet<NodeId>,
+    omitted: BTreeSet<SliceId>,
+    needed: BTreeSet<NodeId>,
 }
 
 pub(super) struct Router<'a> {
@@ -57,7 +57,7 @@ pub(super) struct Router<'a> {
     pub pool: &'a Pool,
     pub record: &'a PgRecord,
     /// The members that would act if the given ones were down.
-    pub acting_without: &'a dyn Fn(&SortedSet<SliceId>) -> Vec<SliceId>,
+    pub acting_without: &'a dyn Fn(&BTreeSet<SliceId>) -> Vec<SliceId>,
     /// The primary that has just stepped down, and is not a candidate.
     pub resigned: Option<SliceId>,
     /// The result of `protected_minimum`.
@@ -88,11 +88,11 @@ impl Router<'_> {
         let present = record.primary.or(record.acting.first().copied());
         let rank = |candidate: &&Candidate| (candidate.cost, Some(candidate.primary) != present);
         let Some(best) = candidates.iter().min_by_key(rank) else {
-            let is_partitioned = may_serve(&(self.acting_without)(&SortedSet::new()), record, self.pool);
+            let is_partitioned = may_serve(&(self.acting_without)(&BTreeSet::new()), record, self.pool);
             return Some(Route { is_partitioned, ..Route::default() });
         };
 
-        let mut avoided: SortedSet<SliceId> = record.in_sync.iter().copied().collect();
+        let mut avoided: BTreeSet<SliceId> = record.in_sync.iter().copied().collect();
         for equal in
             candidates.iter().filter(|other| other.cost == best.cost && other.omitted == best.omitted)
         {
@@ -107,7 +107,7 @@ impl Router<'_> {
     }
 
     /// `None` if the PG cannot serve under this primary.
-    fn candidate(&self, primary: SliceId, members: &SortedSet<SliceId>) -> Option<Candidate> {
+    fn candidate(&self, primary: SliceId, members: &BTreeSet<SliceId>) -> Option<Candidate> {
         let omitted = self.omitted_by(primary, members);
         let mut acting = (self.acting_without)(&omitted);
 
@@ -138,9 +138,9 @@ impl Router<'_> {
     }
 
     /// The members that a primary cannot reach, and the excluded ones that it can spare.
-    fn omitted_by(&self, primary: SliceId, members: &SortedSet<SliceId>) -> SortedSet<SliceId> {
+    fn omitted_by(&self, primary: SliceId, members: &BTreeSet<SliceId>) -> BTreeSet<SliceId> {
         let record = self.record;
-        let mut omitted = SortedSet::new();
+        let mut omitted = BTreeSet::new();
         let mut reserves = Vec::new();
         for &slice in members.iter().filter(|slice| **slice != primary) {
             let may_have_only_copy = record.merging.contains(&slice) || record.former.contains(&slice);
@@ -176,7 +176,7 @@ impl Router<'_> {
         omitted
     }
 
-    fn excluded_nodes(&self, members: &[SliceId]) -> SortedSet<NodeId> {
+    fn excluded_nodes(&self, members: &[SliceId]) -> BTreeSet<NodeId> {
         let excluded = members.iter().filter(|slice| self.is_excluded(**slice));
         excluded.filter_map(|slice| self.node_of(*slice)).collect()
     }

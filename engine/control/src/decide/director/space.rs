@@ -7,10 +7,10 @@ use super::LeaderState;
 use crate::periods::{CORE_REPORT_MS, EVICTION_PAUSE_MS, SPACE_POLL_PER_NODE_MS};
 use crate::planted::{Bug, Planted};
 use crate::view::View;
-use collections::SortedMap;
 use meta::healing::{Eviction, Ledger, Occupancy, has_vacancies};
 use placement::{NodeStats, Pool, Topology};
 use reactor::Mono;
+use std::collections::BTreeMap;
 use wire::{NodeId, PgId, PoolId, SliceId};
 
 /// A pool is placed again when a slice that was too full has freed this fraction of one of its copies, or the missing ones have shrunk by that.
@@ -27,7 +27,7 @@ enum Shortage {
 #[derive(Default)]
 struct Marks {
     /// For what the slices will hold that were too full.
-    slices: SortedMap<SliceId, u64>,
+    slices: BTreeMap<SliceId, u64>,
     /// For the copies that are missing. Those that were just admitted pass it once more, when their records change.
     vacant_bytes: u64,
 }
@@ -48,9 +48,9 @@ pub(super) struct SpaceWatch {
     /// Until then the last round is good for a placement.
     fresh_until: Mono,
     next_poll: Mono,
-    shortages: SortedMap<PoolId, Shortage>,
+    shortages: BTreeMap<PoolId, Shortage>,
     /// The slices whose reports may not show their last evictions yet, each until when.
-    relieved: SortedMap<SliceId, Mono>,
+    relieved: BTreeMap<SliceId, Mono>,
 }
 
 impl SpaceWatch {
@@ -189,7 +189,7 @@ impl LeaderState {
             self.retarget_pools_with_room(view, &ledger);
 
             // Each copy that a slice gives up may free more than the ledger expects.
-            let mut excess_bytes: SortedMap<SliceId, u64> = SortedMap::new();
+            let mut excess_bytes: BTreeMap<SliceId, u64> = BTreeMap::new();
             for eviction in ledger.evict(&pressed) {
                 let of_slice = excess_bytes.entry(eviction.slice).or_default();
                 *of_slice += ledger.copy_excess_bytes_max(eviction.pg);

@@ -19,11 +19,11 @@ use crate::records::put;
 use crate::units::NS_PER_MS;
 
 use crate::view::View;
-use collections::SortedMap;
 use meta::split::{SplitBlocker, inheritance, stopped, wait_of};
 use placement::split::{Split, Stage, split_key};
 use placement::{PgRecord, Pool, key};
 use reactor::Mono;
+use std::collections::BTreeMap;
 use wire::control::{Compare, MetaRequest, Write};
 use wire::{PgId, PoolId, Revision};
 
@@ -39,9 +39,9 @@ struct StageTimer {
 /// What a director remembers of splits.
 #[derive(Default)]
 pub(super) struct SplitTracker {
-    timers: SortedMap<PoolId, StageTimer>,
+    timers: BTreeMap<PoolId, StageTimer>,
     /// Only for `Bug::ChildrenCopiedEarly`: the parents as they were when the split was requested.
-    early: SortedMap<PgId, PgRecord>,
+    early: BTreeMap<PgId, PgRecord>,
 }
 
 /// What a split does with a PG that is being decided.

@@ -22,10 +22,10 @@ use crate::observe::slowness::{Slowness, SlownessRule, Suspicion};
 use crate::observe::stats::{DiskAssessment, Stats};
 use crate::periods::{CORE_REPORT_MS, SLOW_DISK_PROBATION, WORN_DISK_PROBATION};
 use crate::view::View;
-use collections::SortedMap;
 use engine::msg::{StallReport, WORN_READ_ERRORS};
 use placement::{Disk, DiskFailure, FailureReason, SliceStat};
 use reactor::Mono;
+use std::collections::BTreeMap;
 use wire::DiskUuid;
 
 /// A slow disk that stays leaves a waiting client four fifths of its rate.
@@ -90,7 +90,7 @@ impl DiskHistory {
 /// The judge of this node's disks.
 #[derive(Default)]
 pub(crate) struct Suspects {
-    histories: SortedMap<DiskUuid, DiskHistory>,
+    histories: BTreeMap<DiskUuid, DiskHistory>,
     peers: PeerDisks,
     next_poll: Mono,
 }

@@ -8,7 +8,6 @@ use crate::observe::mirror::Mirror;
 use crate::periods::{ASSESSMENT_REST_MS, ASSESSMENT_REUSE_MS};
 use crate::thresholds::Thresholds;
 use crate::units::NS_PER_MS;
-use collections::SortedMap;
 use consensus::bounds::RANGE_BYTES_MAX;
 use meta::clock::date_at_node;
 use meta::pg_tally::INACTIVE_GRACE;
@@ -19,6 +18,7 @@ use meta::txn::votes::Roster;
 use meta::usage::UsageReport;
 use meta::view::View;
 use reactor::{Mono, WallMs};
+use std::collections::BTreeMap;
 use wire::control::KeyValue;
 use wire::{NodeId, PgId, Revision};
 
@@ -67,7 +67,7 @@ pub(crate) struct HealthMonitor {
     round: Option<HealthRound>,
     reports: NodeReports,
     /// The end of the grace period of each placement group that the last round has found inactive.
-    grace_ends: SortedMap<PgId, Mono>,
+    grace_ends: BTreeMap<PgId, Mono>,
     latest: Option<Assessment>,
     reusable_until: Mono,
     /// The revision that `latest` has reached, and when it was completed. `None` if it is not fit to be sent.

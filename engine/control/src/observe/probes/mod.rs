@@ -17,7 +17,6 @@ use crate::identity::NodeIdentity;
 use crate::observe::slowness::hosts::{ProbeSample, SlowHosts};
 use crate::units::NS_PER_MS;
 use crate::view::View;
-use collections::SortedMap;
 use delay::AddedDelay;
 use engine::ToData;
 use engine::msg::{CoreLinks, HostTraffic};
@@ -27,6 +26,7 @@ use placement::connectivity::{LinkFault, LinkPath, LinkReport, PeerFault};
 use reactor::probe::{PathFault, PathProber, ProbeOptions};
 use reactor::session::Identity;
 use reactor::{CloseReason, ConnId, Env, Frame, Mono};
+use std::collections::BTreeMap;
 use std::mem::discriminant;
 use std::net::SocketAddr;
 use wire::control::Role;
@@ -82,9 +82,9 @@ impl ProbedNode {
 
 #[derive(Default)]
 pub(crate) struct Probes {
-    peers: SortedMap<NodeId, ProbedNode>,
+    peers: BTreeMap<NodeId, ProbedNode>,
     /// The last report of each data core.
-    cores: SortedMap<CoreId, CoreLinks>,
+    cores: BTreeMap<CoreId, CoreLinks>,
     load: LoadGauge,
     port_bytes_per_second: u64,
     slow_hosts: SlowHosts,
@@ -158,7 +158,7 @@ impl Probes {
 
     fn follow_view(&mut self, env: &mut dyn Env, view: &View, own: NodeId) {
         let Some(own) = view.nodes().get(&own) else { return };
-        let mut former_delays = SortedMap::new();
+        let mut former_delays = BTreeMap::new();
         self.peers.retain(|id, peer| {
             let addr = view.nodes().get(id).and_then(|node| probed_address(own, node));
             let has_restarted = view.live().get(id).is_some_and(|live| Some(live.process()) != peer.process);

@@ -9,9 +9,9 @@ use super::peers::{Baseline, PeerFigures};
 use super::{Slowness, SlownessRule};
 use crate::periods::{CORE_REPORT_MS, SLOW_HOST_PROBATION};
 use crate::units::{NS_PER_MS, NS_PER_S};
-use collections::SortedMap;
 use engine::msg::{DeviceWork, STALL_NS, StallReport};
 use reactor::Mono;
+use std::collections::BTreeMap;
 use wire::NodeId;
 
 /// Probes are few, so it takes twice the share of a disk to rule out chance.
@@ -36,7 +36,7 @@ struct HostHistory {
 
 #[derive(Default)]
 pub(crate) struct SlowHosts {
-    hosts: SortedMap<NodeId, HostHistory>,
+    hosts: BTreeMap<NodeId, HostHistory>,
     next_poll: Mono,
 }
 

@@ -2,11 +2,11 @@
 
 use crate::observe::mirror::Mirror;
 use crate::view::View;
-use collections::SortedMap;
 use engine::msg::DeviceWork;
 use placement::layout::HARD_DISK_CLASS;
 use placement::{Disk, DiskFailure, SliceStat, key};
 use serde::Deserialize;
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use wire::{DiskUuid, NodeId};
 
@@ -44,7 +44,7 @@ pub(crate) struct PeerFigures {
 }
 
 impl PeerFigures {
-    fn of(disk: &Disk, slices: &SortedMap<String, SliceStat>) -> Self {
+    fn of(disk: &Disk, slices: &BTreeMap<String, SliceStat>) -> Self {
         let stats = disk.slices.iter().filter_map(|slice| slices.get(&slice.id.to_string()));
         let stats: Vec<&SliceStat> = stats.filter(|stat| stat.is_open()).collect();
         Self {
@@ -108,13 +108,13 @@ fn median<T: Ord + Copy>(values: impl Iterator<Item = T>) -> Option<T> {
 #[derive(Deserialize)]
 struct SliceStats {
     #[serde(default)]
-    slices: SortedMap<String, SliceStat>,
+    slices: BTreeMap<String, SliceStat>,
 }
 
 /// The disks of all live nodes, as last read.
 #[derive(Default)]
 pub(crate) struct PeerDisks {
-    nodes: SortedMap<NodeId, SortedMap<DiskUuid, PeerFigures>>,
+    nodes: BTreeMap<NodeId, BTreeMap<DiskUuid, PeerFigures>>,
     read_last: NodeId,
 }
 

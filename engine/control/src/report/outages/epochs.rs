@@ -5,8 +5,8 @@
 
 use super::OutageLine::{self, Info, Warning};
 use crate::view::View;
-use collections::SortedMap;
 use placement::PgRecord;
+use std::collections::BTreeMap;
 use thiserror::Error;
 use wire::{Epoch, NodeId, PgId, SliceId};
 
@@ -56,9 +56,9 @@ struct Outcome {
 #[derive(Default)]
 pub(super) struct PgChanges {
     /// A PG has at most one entry under each cause.
-    epochs: SortedMap<EpochCause, SortedMap<PgId, Outcome>>,
+    epochs: BTreeMap<EpochCause, BTreeMap<PgId, Outcome>>,
     /// How many copies on each node have come into sync.
-    recovered: SortedMap<NodeId, usize>,
+    recovered: BTreeMap<NodeId, usize>,
 }
 
 fn missing_from<'a>(slices: &'a [SliceId], others: &'a [SliceId]) -> impl Iterator<Item = SliceId> + 'a {
@@ -110,7 +110,7 @@ fn cause_of(view: &View, pg: PgId, old: &PgRecord, new: &PgRecord) -> EpochCause
     }
 }
 
-fn epoch_line(cause: EpochCause, pgs: &SortedMap<PgId, Outcome>) -> Option<OutageLine> {
+fn epoch_line(cause: EpochCause, pgs: &BTreeMap<PgId, Outcome>) -> Option<OutageLine> {
     let (first, Outcome { epoch, .. }) = pgs.iter().next()?;
     let stopped = pgs.values().filter(|outcome| !outcome.has_primary).count();
     let moved = pgs.values().filter(|outcome| outcome.has_primary && outcome.has_new_primary).count();

@@ -2,9 +2,9 @@
 
 use super::OutageLine::{self, Info, Warning};
 use crate::view::View;
-use collections::{SortedMap, SortedSet};
 use placement::Live;
 use placement::connectivity::Exclusion;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{NodeId, SessionId, SliceId};
 
 /// What was last seen of a node.
@@ -18,9 +18,9 @@ struct KnownNode {
 
 #[derive(Default)]
 pub(super) struct NodeChanges {
-    known: SortedMap<NodeId, KnownNode>,
-    excluded: SortedSet<NodeId>,
-    out: SortedSet<NodeId>,
+    known: BTreeMap<NodeId, KnownNode>,
+    excluded: BTreeSet<NodeId>,
+    out: BTreeSet<NodeId>,
 }
 
 /// A node for people. Its host's name is quoted, as anything may stand in it.

@@ -4,9 +4,8 @@
 //! This guess takes a second. It names nobody, and a wrong one costs only a hand-over.
 
 use super::Link;
-use collections::SortedMap;
 use reactor::{ConnId, Delivery, Env};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 /// The samples that count, one for each tick: three seconds.
 const WINDOW_SAMPLES: usize = 60;
@@ -19,7 +18,7 @@ const LOSSY_LINKS_MIN: usize = 2;
 
 #[derive(Default)]
 pub struct PortLoss {
-    windows: SortedMap<ConnId, VecDeque<Delivery>>,
+    windows: BTreeMap<ConnId, VecDeque<Delivery>>,
 }
 
 fn is_lossy(window: &VecDeque<Delivery>) -> bool {

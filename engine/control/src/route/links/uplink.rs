@@ -15,12 +15,11 @@ use crate::periods::{
     HEDGE_AFTER_MS, HEDGED_TIMEOUT_MS, NON_VOTER_BUSY_MS, NON_VOTER_MS, RECONNECT, REQUEST_TIMEOUT_MS,
     SNAPSHOT_TIMEOUT_MS, UPLINK_WAIT_MS,
 };
-use collections::SortedMap;
 use consensus::bounds::VOTERS_MAX;
 use reactor::invariant::{OrBug, holds};
 use reactor::session::{MetaClient, MetaEvent, Rank, Refusal, VoterChooser};
 use reactor::{CloseReason, ConnId, Env, Frame, Mono};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use wire::access::{Denial, Key};
 use wire::control::{Change, ControlMsg, KeyValue, MetaReply, MetaRequest};
 use wire::subscription::{ALL_KEYS, ASK_COMPRESSION, ASK_NO_PG_REPORTS, Position};
@@ -121,7 +120,7 @@ pub struct Uplink {
     read_at: Mono,
     waiting: VecDeque<WaitingRequest>,
     /// Requests that were sent, and that no voter has answered.
-    sent: SortedMap<u64, Hedging>,
+    sent: BTreeMap<u64, Hedging>,
     /// Since when this voter is tried.
     trying_since: Option<Mono>,
     hedges: Hedges,
@@ -151,7 +150,7 @@ impl Uplink {
             snapshot_at: Mono(0),
             read_at: Mono(0),
             waiting: VecDeque::new(),
-            sent: SortedMap::new(),
+            sent: BTreeMap::new(),
             trying_since: None,
             hedges: Hedges::default(),
             events: Vec::new(),

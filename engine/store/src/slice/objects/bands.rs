@@ -7,7 +7,7 @@
 //! This is a way of placing blocks, and no rule of the format. A block stays outside its band if a bounded search finds no room. Such
 //! blocks, and those of earlier releases, are moved like scattered ones (`defrag`, `write_back`).
 
-use collections::SortedSet;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ const SEARCH_PERIODS: u64 = 16;
 #[derive(Clone, Debug)]
 pub struct MirroredImages {
     /// Without layers.
-    pub images: Arc<SortedSet<ImageId>>,
+    pub images: Arc<BTreeSet<ImageId>>,
     /// The indexes of the objects with the copies.
     pub copies: Range<u64>,
     /// All other objects below this index may have originals.

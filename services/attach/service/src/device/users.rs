@@ -2,8 +2,8 @@
 //! mappings, swap space, and the devices above it.
 
 use super::{BLOCK, Device, read};
-use collections::{SortedMap, SortedSet};
 use rustix::fs::{AtFlags, CWD, FileType, StatxFlags, statx};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use support_os::paths::read_system_text;
@@ -79,7 +79,7 @@ impl User {
 }
 
 /// Devices by their paths and by the kernel's pairs of numbers, and by those of their partitions.
-type Nodes = SortedMap<String, Device>;
+type Nodes = BTreeMap<String, Device>;
 
 /// Everybody who uses a device or one of its partitions, but for this process.
 pub fn users(device: Device) -> Vec<User> {
@@ -87,8 +87,8 @@ pub fn users(device: Device) -> Vec<User> {
 }
 
 /// The same of several devices, with one look at each process.
-pub fn users_of(devices: impl IntoIterator<Item = Device>) -> SortedMap<Device, SortedSet<User>> {
-    let mut users = SortedMap::<Device, SortedSet<User>>::new();
+pub fn users_of(devices: impl IntoIterator<Item = Device>) -> BTreeMap<Device, BTreeSet<User>> {
+    let mut users = BTreeMap::<Device, BTreeSet<User>>::new();
     for Sighting { device, user, .. } in find_users(devices, processes()) {
         users.entry(device).or_default().insert(user);
     }
@@ -105,22 +105,22 @@ pub fn users_of(devices: impl IntoIterator<Item = Device>) -> SortedMap<Device, 
 /// Tells again and again which devices are open. It looks first where it has last seen a user, since looking at every process is costly.
 #[derive(Default)]
 pub struct OpenDevices {
-    last_seen: SortedMap<Device, Sighting>,
+    last_seen: BTreeMap<Device, Sighting>,
 }
 
 impl OpenDevices {
     /// Those of these devices that nobody has open.
-    pub fn closed(&mut self, mut devices: SortedSet<Device>) -> SortedSet<Device> {
+    pub fn closed(&mut self, mut devices: BTreeSet<Device>) -> BTreeSet<Device> {
         devices.retain(|device| !self.last_seen.get(device).is_some_and(Sighting::is_still_open_file));
 
         let known = devices.iter().filter_map(|device| self.last_seen.remove(device)?.user.process());
-        let known = SortedSet::from_iter(known);
+        let known = BTreeSet::from_iter(known);
         self.remove_open(&mut devices, known.into_iter());
         self.remove_open(&mut devices, processes());
         devices
     }
 
-    fn remove_open(&mut self, devices: &mut SortedSet<Device>, pids: impl Iterator<Item = u32>) {
+    fn remove_open(&mut self, devices: &mut BTreeSet<Device>, pids: impl Iterator<Item = u32>) {
         for sighting in find_users(devices.iter().copied(), pids) {
             if devices.remove(&sighting.device) {
                 self.last_seen.insert(sighting.device, sighting);
@@ -184,7 +184,7 @@ fn device_mappings(maps: &str) -> Vec<String> {
 }
 
 /// The devices that file systems use, by the kernel's names.
-fn devices_of_file_systems() -> SortedSet<String> {
+fn devices_of_file_systems() -> BTreeSet<String> {
     let root = Path::new(FILE_SYSTEMS);
     let btrfs = names_in(&root.join("btrfs")).map(|id| root.join("btrfs").join(id).join("devices"));
     let others = names_in(root).map(|kind| root.join(kind));
@@ -215,8 +215,8 @@ fn find_users(devices: impl IntoIterator<Item = Device>, pids: impl Iterator<Ite
     found.extend(in_kernel.map(|(device, user)| Sighting { device, user, file: None }));
 
     // Each mount namespace has a list of its own. This program's comes first: copies of its mounts are not named again.
-    let mut namespaces = SortedSet::new();
-    let mut mounts = SortedSet::new();
+    let mut namespaces = BTreeSet::new();
+    let mut mounts = BTreeSet::new();
     for pid in [None].into_iter().chain(pids.map(Some)) {
         let dir = Path::new(PROC).join(pid.map_or_else(|| "self".to_owned(), |pid| pid.to_string()));
         let name = || read(&dir, "comm").unwrap_or_default();

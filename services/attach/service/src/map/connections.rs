@@ -15,7 +15,7 @@ use crate::device::{self, Backend, Device, Driver, Progress};
 use crate::error::MapError;
 use crate::record::{Idleness, Lock, Record, Store};
 use admin_cluster::cluster::Contact;
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use support_os::Stop;
 use support_os::deadline::Stopwatch;
@@ -94,14 +94,14 @@ struct Connector<'a> {
 pub struct Connections<'a> {
     connector: Connector<'a>,
     dead_links: DeadLinks,
-    devices: SortedMap<Backend, WatchedDevice>,
+    devices: BTreeMap<Backend, WatchedDevice>,
 }
 
 impl<'a> Connections<'a> {
     pub fn new(contact: &'a Contact, store: &'a Store) -> Result<Self, Error> {
         let kernel = open_kernel(store)?;
         let dead_links = kernel.dead_links()?;
-        Ok(Self { connector: Connector { contact, store, kernel }, dead_links, devices: SortedMap::new() })
+        Ok(Self { connector: Connector { contact, store, kernel }, dead_links, devices: BTreeMap::new() })
     }
 
     /// Learns which devices there are now.

@@ -11,8 +11,8 @@ use crate::device::{self, Backend, Device, OpenDevices, Progress};
 use crate::error::MapError;
 use crate::own_image::refused_use;
 use crate::record::{Idleness, Record, Store};
-use collections::{SortedMap, SortedSet};
 use rustix::thread::{CapabilitySet, capabilities};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use support_os::deadline::Stopwatch;
 
@@ -38,9 +38,9 @@ pub struct Closed {
 /// Finds the devices that can release their images.
 pub struct UnusedDevices {
     /// What the requests of each device did at the last look, and since when that has been so.
-    quiet: SortedMap<Device, (Progress, Stopwatch)>,
+    quiet: BTreeMap<Device, (Progress, Stopwatch)>,
     open: OpenDevices,
-    seen_open: SortedSet<Device>,
+    seen_open: BTreeSet<Device>,
     last_look: Stopwatch,
     has_warned: bool,
 }
@@ -48,22 +48,22 @@ pub struct UnusedDevices {
 impl UnusedDevices {
     pub fn new() -> Self {
         Self {
-            quiet: SortedMap::new(),
+            quiet: BTreeMap::new(),
             open: OpenDevices::default(),
-            seen_open: SortedSet::new(),
+            seen_open: BTreeSet::new(),
             last_look: Stopwatch::start(),
             has_warned: false,
         }
     }
 
     /// Those of these devices that are closed.
-    pub fn among(&mut self, devices: impl Iterator<Item = Device>) -> SortedMap<Device, Closed> {
+    pub fn among(&mut self, devices: impl Iterator<Item = Device>) -> BTreeMap<Device, Closed> {
         if self.last_look.elapsed() < LOOK_INTERVAL {
-            return SortedMap::new();
+            return BTreeMap::new();
         }
         self.last_look = Stopwatch::start();
 
-        let devices = SortedSet::from_iter(devices);
+        let devices = BTreeSet::from_iter(devices);
         self.seen_open.retain(|device| devices.contains(device));
 
         let mut before = std::mem::take(&mut self.quiet);
@@ -74,9 +74,9 @@ impl UnusedDevices {
         }
 
         let due = self.quiet.iter().filter(|(_, (_, since))| since.elapsed() >= RELEASE_AFTER);
-        let due: SortedSet<Device> = due.map(|(device, _)| *device).collect();
+        let due: BTreeSet<Device> = due.map(|(device, _)| *device).collect();
         if due.is_empty() || !self.sees_all_processes() {
-            return SortedMap::new();
+            return BTreeMap::new();
         }
 
         let closed = self.open.closed(due.clone());

@@ -5,10 +5,10 @@ use crate::Error;
 use crate::device::Backend;
 use crate::record::Store;
 use admin_cluster::cluster::{Contact, service_addresses};
-use collections::{SortedMap, SortedSet};
 use drystone::{AdminDone, AdminTicket, Change, Client, Hosting, Options};
 use placement::layers::{Snapshot, snapshot_key};
 use placement::{Image, ImageState, key};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use support_os::deadline::Deadline;
@@ -20,15 +20,15 @@ const TURN: Duration = Duration::from_millis(250);
 #[derive(Default)]
 struct Followed {
     /// The keys of the images and snapshots that devices use.
-    wanted: SortedSet<String>,
+    wanted: BTreeSet<String>,
     /// Those of which the next two tell.
-    known: SortedSet<String>,
-    images: SortedMap<String, Image>,
-    snapshots: SortedMap<String, Snapshot>,
+    known: BTreeSet<String>,
+    images: BTreeMap<String, Image>,
+    snapshots: BTreeMap<String, Snapshot>,
 }
 
 impl Followed {
-    fn start_again(&mut self, known: SortedSet<String>) {
+    fn start_again(&mut self, known: BTreeSet<String>) {
         self.known = known;
         self.images.clear();
         self.snapshots.clear();
@@ -62,7 +62,7 @@ pub struct Monitor(Arc<Mutex<Followed>>);
 /// A client, and the keys that it watches.
 struct Watcher {
     client: Client,
-    watched: SortedSet<String>,
+    watched: BTreeSet<String>,
     ticket: Option<AdminTicket>,
     has_answered: bool,
 }
@@ -132,7 +132,7 @@ impl Watcher {
             self.watched = wanted;
             self.has_answered = false;
             // A new watch tells of no removal before it.
-            locked(followed).start_again(SortedSet::new());
+            locked(followed).start_again(BTreeSet::new());
         }
 
         let turn = Deadline::after(TURN);
@@ -155,7 +155,7 @@ impl Watcher {
 
         if self.client.rejection().is_some() {
             // The next client's watch begins with the records of the new metadata.
-            locked(followed).start_again(SortedSet::new());
+            locked(followed).start_again(BTreeSet::new());
             return None;
         }
         Some(self)
@@ -168,5 +168,5 @@ fn connect(contact: &Contact, store: &Store) -> Option<Watcher> {
     let mut client =
         Client::with_key(&addresses.current(), Options::default(), Hosting::default(), key).ok()?;
     client.follow(&addresses);
-    Some(Watcher { client, watched: SortedSet::new(), ticket: None, has_answered: false })
+    Some(Watcher { client, watched: BTreeSet::new(), ticket: None, has_answered: false })
 }

@@ -18,8 +18,8 @@ use admin_cluster::cluster::{Cluster, Contact, service_addresses};
 use attach_devices::OpenImage;
 use attach_devices::ublk::{self, Control, DEPTH, Served, State, UblkError};
 use client::UserHistory;
-use collections::SortedMap;
 use drystone::{NodeAddresses, OpenMode};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -98,16 +98,16 @@ struct Server {
 
 /// All devices that this program serves.
 pub struct Servers {
-    running: SortedMap<Backend, Server>,
+    running: BTreeMap<Backend, Server>,
     /// When each may be started, also again.
-    starts: SortedMap<Backend, Task>,
+    starts: BTreeMap<Backend, Task>,
     threading: Threading,
 }
 
 impl Servers {
     /// None yet.
     pub fn new(threading: Threading) -> Self {
-        Self { running: SortedMap::new(), starts: SortedMap::new(), threading }
+        Self { running: BTreeMap::new(), starts: BTreeMap::new(), threading }
     }
 
     /// Serves the images of these records, and no others.
@@ -115,7 +115,7 @@ impl Servers {
         &mut self,
         contact: &Contact,
         store: &Store,
-        records: &SortedMap<&Backend, &Record>,
+        records: &BTreeMap<&Backend, &Record>,
         monitor: &Monitor,
         stop: &Stop,
     ) {
@@ -216,7 +216,7 @@ impl Servers {
             Ok(result) => result.err(),
             Err(_) => Some(MapError::Served("its thread has failed".into()).into()),
         };
-        let ended: SortedMap<Backend, Server> = ended;
+        let ended: BTreeMap<Backend, Server> = ended;
         ended.into_iter().map(|(backend, server)| (backend, result(server))).collect()
     }
 

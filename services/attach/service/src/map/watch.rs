@@ -21,7 +21,7 @@ use crate::{Error, process};
 use admin_cluster::cluster::Contact;
 use admin_cluster::context::Context;
 use admin_cluster::{Failure, Kind};
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -55,7 +55,7 @@ pub fn run(
     let _watching = store.watch(serves)?;
     let stop = context.stop()?;
     process::become_io_flusher().unwrap_or_else(|why| tracing::warn!("{why}"));
-    let mut services = OwnServices { contact, store, threading, stop: &stop, threads: SortedMap::new() };
+    let mut services = OwnServices { contact, store, threading, stop: &stop, threads: BTreeMap::new() };
     services.start(store.all_lasting().iter());
 
     let starting = Deadline::after(START_LIMIT);
@@ -94,7 +94,7 @@ struct OwnServices<'a> {
     store: &'a Store,
     threading: Threading,
     stop: &'a Stop,
-    threads: SortedMap<PathBuf, (JoinHandle<()>, Arc<AtomicBool>)>,
+    threads: BTreeMap<PathBuf, (JoinHandle<()>, Arc<AtomicBool>)>,
 }
 
 impl OwnServices<'_> {
@@ -198,9 +198,9 @@ struct Watch<'a> {
     monitor: Monitor,
     unused: UnusedDevices,
     /// The idle devices whose images seem to be gone.
-    orphans: SortedMap<Backend, Task>,
+    orphans: BTreeMap<Backend, Task>,
     /// By the images' names.
-    missing: SortedMap<String, Missing>,
+    missing: BTreeMap<String, Missing>,
 }
 
 impl<'a> Watch<'a> {
@@ -219,7 +219,7 @@ impl<'a> Watch<'a> {
             servers: Servers::new(threading),
             monitor: Monitor::start(contact.clone(), store.clone(), socket.is_none())?,
             unused: UnusedDevices::new(),
-            orphans: SortedMap::new(),
+            orphans: BTreeMap::new(),
             missing: lasting.map(|record| (record.image, Missing::default())).collect(),
         })
     }
@@ -235,7 +235,7 @@ impl<'a> Watch<'a> {
         announce: &dyn Fn(&str),
     ) -> Result<(), Error> {
         let own = running.iter().filter(|(_, record)| own_socket(record) == self.own_socket);
-        let records: SortedMap<&Backend, &Record> = own.map(|(backend, record)| (backend, record)).collect();
+        let records: BTreeMap<&Backend, &Record> = own.map(|(backend, record)| (backend, record)).collect();
         let present = if records.is_empty() { Vec::new() } else { device::ours() };
         let with_records =
             present.iter().filter_map(|(device, backend)| Some((*device, backend, *records.get(&backend)?)));

@@ -1,9 +1,9 @@
 //! For whom a device is mapped, so that one user never unmaps the device of another.
 
 use crate::own_image::is_over;
-use collections::SortedSet;
 use rustix::process::Pid;
 use serde::Serialize;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
@@ -52,7 +52,7 @@ impl fmt::Display for Owner {
 
 /// The owners of one device.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize)]
-pub struct Owners(SortedSet<Owner>);
+pub struct Owners(BTreeSet<Owner>);
 
 impl Owners {
     /// Adds one, unless it is there.

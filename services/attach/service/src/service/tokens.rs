@@ -7,10 +7,10 @@ use crate::Error;
 use crate::own_image::{boot_id, is_over};
 use attach_nbd::tokens::{Origin, TokenStore, User};
 use client::{FencingToken, OpenMode, Pin};
-use collections::SortedMap;
 use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use std::{fs, io};
@@ -192,7 +192,7 @@ impl TokenFiles {
         users.retain(|former| OpenMode::Exclusive.for_name(&former.user.image) == OpenMode::Exclusive);
         users.sort_by_key(|former| Reverse(former.modified));
 
-        let mut has_had_machine = SortedMap::new();
+        let mut has_had_machine = BTreeMap::new();
         users.retain(|former| {
             let (image, _) = Pin::split(&former.user.image);
             let later = has_had_machine.get(image).copied();

@@ -2,7 +2,7 @@
 //! service runs. No message repeats anything of a line, as any part of a wrong one may be a key.
 
 use crate::Error;
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -25,7 +25,7 @@ const LOOK: Duration = Duration::from_millis(250);
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Psk(pub(super) Vec<u8>);
 
-type Users = SortedMap<String, Psk>;
+type Users = BTreeMap<String, Psk>;
 
 /// What is wrong with a line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]

@@ -2,7 +2,7 @@
 
 use super::{Cell, Data, IntMap, SimDisk};
 use crate::rng::Stream;
-use collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use wire::BLOCK_BYTES;
 
@@ -44,7 +44,7 @@ impl Overlay {
 
 /// The damaged blocks of a disk, and how each of them reads.
 #[derive(Clone, PartialEq, Eq)]
-pub struct DamageSet(SortedMap<u64, Overlay>);
+pub struct DamageSet(BTreeMap<u64, Overlay>);
 
 /// Damage to data at rest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -126,7 +126,7 @@ impl SimDisk {
 
     /// Records from now on which blocks are read or changed.
     pub fn record_accesses(&mut self) {
-        self.accessed = Some(SortedSet::new());
+        self.accessed = Some(BTreeSet::new());
     }
 
     /// Whether a recorded access would have met this damage.

@@ -19,11 +19,11 @@ pub use spindle::{Head, HeadCounters, Spindle};
 
 use crate::clock::Nanos;
 use crate::rng::Stream;
-use collections::{SortedMap, SortedSet};
 use fault::Overlay;
 use hashbrown::HashMap;
 use history::PastWrite;
 use reactor::{DiskError, DiskIndex, DiskInfo, DiskOp, IoBuf, Token};
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasherDefault, Hasher};
 use std::rc::Rc;
 use wire::BLOCK_BYTES;
@@ -186,15 +186,15 @@ pub struct SimDisk {
     visible: IntMap<Cell>,
     durable: IntMap<Cell>,
     pending: Vec<Pending>,
-    in_flight: SortedMap<u64, InFlight>,
+    in_flight: BTreeMap<u64, InFlight>,
     /// Operations in flight by core.
-    queued: SortedMap<usize, usize>,
-    overlays: SortedMap<u64, Overlay>,
+    queued: BTreeMap<usize, usize>,
+    overlays: BTreeMap<u64, Overlay>,
     armed: Option<(WriteFault, Mark)>,
     /// `None` unless writes are recorded.
     history: Option<Vec<PastWrite>>,
     /// The blocks that were read or changed. `None` unless accesses are recorded.
-    accessed: Option<SortedSet<u64>>,
+    accessed: Option<BTreeSet<u64>>,
     next_seq: u64,
     next_op: u64,
     completions: u64,
@@ -227,9 +227,9 @@ impl SimDisk {
             visible: IntMap::default(),
             durable: IntMap::default(),
             pending: Vec::new(),
-            in_flight: SortedMap::new(),
-            queued: SortedMap::new(),
-            overlays: SortedMap::new(),
+            in_flight: BTreeMap::new(),
+            queued: BTreeMap::new(),
+            overlays: BTreeMap::new(),
             armed: None,
             history: None,
             accessed: None,

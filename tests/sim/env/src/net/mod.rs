@@ -22,7 +22,6 @@ pub use impairment::{Fabric, Impairment};
 use crate::clock::{MS, Nanos, SEC, US};
 use crate::rng::Stream;
 use crate::universe::{CoreIdx, HostId, Universe};
-use collections::SortedMap;
 use reactor::{CloseReason, ConnId, Framing, NetError, SEND_QUEUE_FRAMES, Token};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -119,10 +118,9 @@ pub struct SimNet {
     pub options: NetOptions,
     links: Vec<Vec<Link>>,
     /// By sender and receiver.
-    impairments: SortedMap<(Fabric, HostId, HostId), Impairment>,
-    ack_stalls: SortedMap<(CoreIdx, HostId), avoidance::AckStalls>,
-    listeners: SortedMap<SocketAddr, Listener>,
-    /// It is searched nine times for each frame, which takes a B-tree of few entries half the instructions.
+    impairments: BTreeMap<(Fabric, HostId, HostId), Impairment>,
+    ack_stalls: BTreeMap<(CoreIdx, HostId), avoidance::AckStalls>,
+    listeners: BTreeMap<SocketAddr, Listener>,
     conns: BTreeMap<usize, Box<Conn>>,
     next_conn: usize,
     rng: Stream,
@@ -144,9 +142,9 @@ impl SimNet {
         Self {
             options: NetOptions::default(),
             links: Vec::new(),
-            impairments: SortedMap::new(),
-            ack_stalls: SortedMap::new(),
-            listeners: SortedMap::new(),
+            impairments: BTreeMap::new(),
+            ack_stalls: BTreeMap::new(),
+            listeners: BTreeMap::new(),
             conns: BTreeMap::new(),
             next_conn: 0,
             rng,

@@ -1,8 +1,8 @@
 //! A leader, a write-back mount whose every message a test sends itself, and another host without a cache.
 
 use super::*;
-use collections::SortedMap;
 use files::Bug;
+use std::collections::BTreeMap;
 
 /// The gateways, which have joined as the clients with the same numbers.
 pub const MOUNT: u64 = 7;
@@ -14,7 +14,7 @@ pub struct Scene {
     /// The mount's present id.
     pub client: ClientId,
     pub replays: Vec<Call>,
-    answers: SortedMap<u64, Answer>,
+    answers: BTreeMap<u64, Answer>,
     last_request: u64,
 }
 
@@ -39,7 +39,7 @@ impl Scene {
             config: FileSystemConfig { planted: bug.into(), ..FileSystemConfig::default() },
             client: ClientId(MOUNT),
             replays: Vec::new(),
-            answers: SortedMap::new(),
+            answers: BTreeMap::new(),
             last_request: 0,
         };
         scene.join(MOUNT);

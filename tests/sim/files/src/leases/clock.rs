@@ -1,9 +1,9 @@
 //! The time of one host, and the delays of its threads.
 
-use collections::SortedMap;
 use reactor::Mono;
 use sim_env::rng::Stream;
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::task::Poll;
 use volume_client::{Promise, promise};
 
@@ -14,7 +14,7 @@ pub const LONG_PREEMPTION_MS_MAX: u64 = 150;
 pub struct Clock {
     now: Cell<Mono>,
     speed_percent: u64,
-    timers: RefCell<SortedMap<Mono, Vec<Promise<()>>>>,
+    timers: RefCell<BTreeMap<Mono, Vec<Promise<()>>>>,
     /// How many threads wait for a CPU.
     pub preempted: Cell<u32>,
     pub is_overloaded: Cell<bool>,

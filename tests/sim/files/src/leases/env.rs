@@ -5,7 +5,6 @@ use super::direct::{DirectAccess, DirectState};
 use super::name_cache::NameCache;
 use super::page_cache::{CachedInode, PAGE_BYTES};
 use crate::image::Shared;
-use collections::{SortedMap, SortedSet};
 use files_gateway::mount::{
     MountClient, MountEnv, Notification, NotificationGuard, ProcessGroup, RunnableThread,
 };
@@ -13,6 +12,7 @@ use files_gateway::{DirectWrite, FilesProtocol, WriteKind, call_reviving};
 use files_protocol::*;
 use reactor::{IoBuf, Mono};
 use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 use volume_client::{CallQueue, ChangeLog, Executor, IdCounter, TaskId, promise};
 
@@ -32,8 +32,8 @@ pub struct SimEnv {
     pub ids: RefCell<IdCounter>,
     awaited: RefCell<Vec<Weak<Call>>>,
     /// The threads that wait for a locked page.
-    pub in_disk_sleep: RefCell<SortedSet<u32>>,
-    inodes: RefCell<SortedMap<Inode, Rc<CachedInode>>>,
+    pub in_disk_sleep: RefCell<BTreeSet<u32>>,
+    inodes: RefCell<BTreeMap<Inode, Rc<CachedInode>>>,
 }
 
 impl SimEnv {

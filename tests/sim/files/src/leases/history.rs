@@ -5,8 +5,8 @@ use super::programs;
 use super::tree::Tree;
 use crate::Checked;
 use crate::image::Blocks;
-use collections::{SortedMap, SortedSet};
 use files_protocol::*;
+use std::collections::{BTreeMap, BTreeSet};
 
 struct MadeChange {
     host: usize,
@@ -30,13 +30,13 @@ pub struct History {
     /// How many of them were made before the last commit.
     committed: usize,
     /// The answered changes that a leader has taken with it, until their replay.
-    owed: SortedMap<IdempotencyKey, MadeChange>,
+    owed: BTreeMap<IdempotencyKey, MadeChange>,
     /// The changes whose mounts have missed a grace period. Their replays may be refused.
-    late: SortedSet<IdempotencyKey>,
+    late: BTreeSet<IdempotencyKey>,
     /// Those of them that have been refused, or would overwrite what another host has written since.
-    superseded: SortedSet<IdempotencyKey>,
+    superseded: BTreeSet<IdempotencyKey>,
     /// The files with an overwrite that has no known outcome.
-    blurred: SortedSet<Inode>,
+    blurred: BTreeSet<Inode>,
 }
 
 /// These reach the image before their commit.
@@ -85,7 +85,7 @@ impl History {
     }
 
     /// Takes back the changes whose replies a new leader does not find.
-    pub fn take_over(&mut self, stored: &SortedSet<IdempotencyKey>, mounts: &[Host]) -> Checked {
+    pub fn take_over(&mut self, stored: &BTreeSet<IdempotencyKey>, mounts: &[Host]) -> Checked {
         self.tree = self.first_tree.clone();
         for change in std::mem::take(&mut self.made) {
             let MadeChange { host, key, inode, ref op, .. } = change;
@@ -268,7 +268,7 @@ impl History {
     }
 
     /// Judges every answer that a cache would give now, and returns their number.
-    pub fn judge_cache(&self, host: usize, mount: &Host, inodes: &SortedSet<Inode>) -> Checked<u64> {
+    pub fn judge_cache(&self, host: usize, mount: &Host, inodes: &BTreeSet<Inode>) -> Checked<u64> {
         let mut count = 0;
         for &inode in inodes {
             let Some((attr, _)) = mount.lease(inode).filter(|_| !self.is_changing(host, mount, inode)) else {

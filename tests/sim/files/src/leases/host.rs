@@ -5,12 +5,11 @@ use super::env::{Mount, SimEnv};
 use super::handle_of;
 use super::programs::Programs;
 use crate::image::Shared;
-use collections::SortedSet;
 use files_gateway::mount::{Bug, MountClient, MountEnv, kernel_credentials};
 use files_protocol::*;
 use sim_env::rng::Stream;
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::rc::{Rc, Weak};
 use volume_client::{Executor, TaskId};
 
@@ -36,7 +35,7 @@ pub struct Host {
     withheld: Vec<(u64, Call)>,
     /// The requests of `programs`, as long as their tasks run.
     requests: Vec<(TaskId, Weak<Call>)>,
-    succeeded: SortedSet<IdempotencyKey>,
+    succeeded: BTreeSet<IdempotencyKey>,
     rng: Stream,
 }
 
@@ -69,7 +68,7 @@ impl Host {
             client: None,
             withheld: Vec::new(),
             requests: Vec::new(),
-            succeeded: SortedSet::new(),
+            succeeded: BTreeSet::new(),
             rng,
         }
     }

@@ -1,8 +1,8 @@
 //! A model of the names that Linux uses without asking a FUSE mount.
 
-use collections::SortedMap;
 use files_protocol::{Handle, Inode};
 use reactor::Mono;
+use std::collections::BTreeMap;
 
 #[derive(Clone, Copy)]
 pub struct Dentry {
@@ -13,7 +13,7 @@ pub struct Dentry {
 
 #[derive(Default)]
 pub struct NameCache {
-    dentries: SortedMap<(Inode, Vec<u8>), Dentry>,
+    dentries: BTreeMap<(Inode, Vec<u8>), Dentry>,
     /// How many names this host has changed. The kernel's locks keep a lookup from undoing such a change.
     pub version: u64,
 }

@@ -1,11 +1,11 @@
 //! A model of what Linux caches of a FUSE file: its attributes and its pages.
 
 use super::clock::Clock;
-use collections::SortedMap;
 use files_gateway::mount::Notification;
 use files_protocol::{Attr, Time};
 use reactor::Mono;
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 pub const PAGE_BYTES: u64 = 16;
@@ -28,7 +28,7 @@ pub struct CachedInode {
     pub attr_until: Cell<Mono>,
     /// A reply changes no attribute if this has risen since its request was made.
     pub attr_version: Cell<u64>,
-    pub pages: RefCell<SortedMap<u64, Page>>,
+    pub pages: RefCell<BTreeMap<u64, Page>>,
     /// The kernel makes one change at a time in a directory.
     pub is_changing: Cell<bool>,
     /// An invalidation waits for a dirty page.

@@ -2,8 +2,8 @@
 
 use super::page_cache::PAGE_BYTES;
 use crate::Checked;
-use collections::{SortedMap, SortedSet};
 use files_protocol::Handle;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Orders the events of all hosts. It also serves as a unique value.
 pub type Tick = u64;
@@ -39,13 +39,13 @@ pub struct Version {
 #[derive(Default)]
 pub struct Promises {
     last_tick: Tick,
-    pub excuses: SortedMap<usize, Excuses>,
+    pub excuses: BTreeMap<usize, Excuses>,
     /// The versions of files that are overwritten as a whole, by name and value. A value is the tick at which its write began.
-    pub versions: SortedMap<(&'static str, Tick), Version>,
+    pub versions: BTreeMap<(&'static str, Tick), Version>,
     /// The documents that were synced, each with the folder of the archive to which it may have moved.
-    pub documents: SortedMap<Tick, u64>,
+    pub documents: BTreeMap<Tick, u64>,
     /// The directories in which a rename has been synced.
-    pub moved_in: SortedSet<Handle>,
+    pub moved_in: BTreeSet<Handle>,
     pub was_pool_full: bool,
 }
 

@@ -1,8 +1,8 @@
 //! What a file system holds, if one machine makes the changes in turn.
 
 use crate::Checked;
-use collections::SortedMap;
 use files_protocol::*;
+use std::collections::BTreeMap;
 
 pub const FIRST_MODE: u32 = 0o755;
 
@@ -13,12 +13,12 @@ pub struct Node {
     names: u32,
     mode: u32,
     xattr: Option<Vec<u8>>,
-    entries: SortedMap<Vec<u8>, Inode>,
+    entries: BTreeMap<Vec<u8>, Inode>,
 }
 
 /// The files that have a name.
 #[derive(Clone, Default)]
-pub struct Tree(pub SortedMap<Inode, Node>);
+pub struct Tree(pub BTreeMap<Inode, Node>);
 
 fn require(holds: bool) -> Option<()> {
     holds.then_some(())

@@ -19,12 +19,12 @@ use super::{HOSTS, NFS_HOST, handle_of, programs};
 use crate::image::{BLOCK, Blocks, Image, Shared, device};
 use crate::world::{Counts, ask, words};
 use crate::{Checked, Simulation, cuts};
-use collections::{SortedMap, SortedSet};
 use files::{FileSystemConfig, Leader, Request};
 use files_gateway::mount::MountEnv;
 use files_protocol::*;
 use reactor::Mono;
 use sim_env::rng::Stream;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use volume::{Fault, Now, ReplyTo, VolumeIdentity, VolumeKind, WallTime};
 use wire::HoldNumber;
@@ -78,14 +78,14 @@ pub struct World {
     favourite: Job,
     board: Rc<Scoreboard>,
     /// The clients whose locks an administrator breaks, each with its host.
-    evicted: SortedMap<ClientId, usize>,
+    evicted: BTreeMap<ClientId, usize>,
     last_connection: u64,
     /// The lost connection of each host, which the leader notices at the latest when the host connects again.
     half_open: [Option<u64>; HOSTS],
-    submitted: SortedMap<ReplyTo, Submitted>,
+    submitted: BTreeMap<ReplyTo, Submitted>,
     history: History,
     /// Every file that there has been.
-    inodes: SortedSet<Inode>,
+    inodes: BTreeSet<Inode>,
     /// The host that has just had an answer after which a fault is telling.
     exposed: Option<usize>,
 }
@@ -124,12 +124,12 @@ impl Simulation for World {
             snapshot_requested_at: None,
             favourite: if scenario == Scenario::FullPool { Job::SaveConfig } else { racy },
             board: Rc::default(),
-            evicted: SortedMap::new(),
+            evicted: BTreeMap::new(),
             last_connection: 0,
             half_open: [None; HOSTS],
-            submitted: SortedMap::new(),
+            submitted: BTreeMap::new(),
             history: History::default(),
-            inodes: SortedSet::new(),
+            inodes: BTreeSet::new(),
             exposed: None,
         }
     }

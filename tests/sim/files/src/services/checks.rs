@@ -3,10 +3,10 @@
 use super::machine::{FIRST_RELEASE, Machine, NEIGHBOUR, OWN, Shared};
 use super::mounts::{Mount, leader_of};
 use crate::Checked;
-use collections::SortedMap;
 use placement::files::{ADDRESS_HOLDER, Kind, leader_key, service_key};
 use placement::key;
 use serve_election::{RETRY_MS, Record};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use wire::ImageId;
 
@@ -128,7 +128,7 @@ pub fn reach(
     shared: &Shared,
     running: &[&Machine],
     mounts: &[Mount],
-    before: &SortedMap<ImageId, usize>,
+    before: &BTreeMap<ImageId, usize>,
 ) -> Checked {
     let is_sound = |it: &Machine| is_sound(it, mounts);
     let has_sound_host = running.iter().any(|it| it.may_lead && is_sound(it));

@@ -3,7 +3,6 @@
 use super::metadata::Metadata;
 use super::users::{Use, Users, date_ms};
 use crate::world::Counts;
-use collections::SortedMap;
 use placement::files::{ADDRESS_HOLDER, Network, S3Service, Service, leader_key};
 use placement::key;
 use reactor::Mono;
@@ -12,6 +11,7 @@ use serve_election::{
     ADDRESS_LIFETIME_S, Activity, Bounds, Election, Formats, Host, Record, ServiceDetails, Ticket, Volumes,
 };
 use sim_env::rng::Stream;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use wire::control::{MetaReply, MetaRequest};
 use wire::{ImageId, SessionId};
@@ -42,9 +42,9 @@ pub struct Shared {
     pub address: Option<IpAddr>,
     pub volumes: Volumes,
     pub users: Users,
-    pub formats: SortedMap<ImageId, u32>,
+    pub formats: BTreeMap<ImageId, u32>,
     /// When a service of each release that may lead was last on record, and had been for `NOTICE_MS`.
-    pub last_seen: SortedMap<u32, Mono>,
+    pub last_seen: BTreeMap<u32, Mono>,
     /// The hosts that answer for an address on the segment.
     pub answering: Vec<(usize, IpAddr)>,
     /// The host in a client's neighbour cache.
@@ -111,11 +111,11 @@ pub struct Machine {
     pub added: Option<(IpAddr, Mono)>,
     pub selected: Option<IpAddr>,
     pub is_probe_answered: bool,
-    pub leaders: SortedMap<ImageId, LeaderThread>,
+    pub leaders: BTreeMap<ImageId, LeaderThread>,
     /// When it last had `leaders_max` leaders, none of which was idle.
     pub saturated_at: Option<Mono>,
     /// How often it has failed to lead each volume, since a check has last cleared this.
-    pub failures: SortedMap<ImageId, u64>,
+    pub failures: BTreeMap<ImageId, u64>,
     /// Each with the time of its arrival. They overtake each other, as they do when a client changes its node.
     pub in_flight: Vec<(Mono, Message)>,
     pub tickets: u64,
@@ -134,7 +134,7 @@ impl Machine {
             version: String::new(),
             nfs: self.nfs.and(Some((OWN, 2049).into())),
             may_lead: self.may_lead,
-            failures: SortedMap::new(),
+            failures: BTreeMap::new(),
             address_failure: None,
         };
         let formats = Formats { files: self.release, s3: self.release };

@@ -1,20 +1,20 @@
 //! The metadata: keys, leases, transactions, and the log that watches follow.
 
-use collections::SortedMap;
 use meta::view::View;
 use placement::{Hold, Program, key};
 use reactor::Mono;
+use std::collections::BTreeMap;
 use wire::control::{Change, Compare, KeyValue, MetaReply, MetaRequest, Write};
 use wire::{HoldNumber, ImageId, Revision, SessionId};
 
 #[derive(Default)]
 pub struct Metadata {
-    pub items: SortedMap<String, KeyValue>,
+    pub items: BTreeMap<String, KeyValue>,
     /// Every change, in order; `None` is a deletion.
     pub log: Vec<(String, Option<KeyValue>)>,
     /// The items as a node or `status` parses them, without any delay.
     pub view: View,
-    leases: SortedMap<u64, Mono>,
+    leases: BTreeMap<u64, Mono>,
 }
 
 /// Applies an entry of the log to a view.

@@ -1,10 +1,10 @@
 //! Mounts that miss some hosts. Like real ones, they learn that only of a host that leads, and remember it when the leader has left.
 
 use super::metadata::Metadata;
-use collections::{SortedMap, SortedSet};
 use placement::connectivity::LinkFault;
 use placement::files::{Leader, leader_key};
 use placement::stalls::{ClientMiss, Miss, MissTarget, NodeStalls, Reporter, client_stalls_key};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, NodeId};
 
 /// The host in the record of a volume's leader.
@@ -16,9 +16,9 @@ pub fn leader_of(metadata: &Metadata, volume: ImageId) -> Option<usize> {
 /// It uses all volumes, and reports through a node of its own.
 #[derive(Default)]
 pub struct Mount {
-    pub unreachable: SortedSet<usize>,
-    last_leaders: SortedMap<ImageId, usize>,
-    misses: SortedMap<(ImageId, usize), Miss>,
+    pub unreachable: BTreeSet<usize>,
+    last_leaders: BTreeMap<ImageId, usize>,
+    misses: BTreeMap<(ImageId, usize), Miss>,
 }
 
 impl Mount {

@@ -1,11 +1,11 @@
 //! The demand for leaders: gateways that call, mounts that are quiet, and the work that stores have of their own.
 
 use super::metadata::Metadata;
-use collections::{SortedMap, SortedSet};
 use meta::mounts::{Mounts, NodeMounts};
 use placement::files::leader_key;
 use reactor::Mono;
 use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, NodeId};
 
 /// The node that all users are connected to.
@@ -29,12 +29,12 @@ pub enum Use {
 
 #[derive(Default)]
 pub struct Users {
-    pub uses: SortedMap<ImageId, Use>,
+    pub uses: BTreeMap<ImageId, Use>,
     /// When each store has work to do. Only its leader knows that.
-    pub work_due: SortedMap<ImageId, Mono>,
+    pub work_due: BTreeMap<ImageId, Mono>,
     /// Until when the node lists each volume as wanted.
-    listed_until: SortedMap<ImageId, Mono>,
-    published_wanted: SortedSet<ImageId>,
+    listed_until: BTreeMap<ImageId, Mono>,
+    published_wanted: BTreeSet<ImageId>,
     published_mounts: NodeMounts,
 }
 
@@ -60,7 +60,7 @@ impl Users {
         }
 
         self.listed_until.retain(|_, until| now < *until);
-        let wanted = SortedSet::from_iter(self.listed_until.keys().copied());
+        let wanted = BTreeSet::from_iter(self.listed_until.keys().copied());
         if wanted != self.published_wanted {
             metadata.put(meta::wanted::key_of(NODE), json!(wanted).to_string(), None);
             self.published_wanted = wanted;

@@ -4,10 +4,9 @@ use super::cuts::call;
 use super::model::{Model, Moment, Version, data_of};
 use crate::Checked;
 use crate::image::{BLOCK, Image, numbers};
-use collections::SortedSet;
 use s3_protocol::*;
 use sim_env::rng::Stream;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use volume::Range;
 
 /// What is reserved for several objects.
@@ -30,7 +29,7 @@ pub struct Around<'a> {
     pub model: &'a Model,
     pub at: &'a Moment,
     /// Blocks that were written when their reservation may have ended.
-    pub late: &'a mut SortedSet<u64>,
+    pub late: &'a mut BTreeSet<u64>,
     /// Nobody dawdles.
     pub is_calm: bool,
 }
@@ -152,7 +151,7 @@ impl Gateway {
     fn renewal(&self, own: Option<Extent>) -> Op {
         let extents =
             self.jobs.iter().filter_map(|job| if let Task::Write(it) = &job.task { it.extent } else { None });
-        let all = SortedSet::from_iter(extents.chain(self.lane).chain(own).map(|it| it.reservation));
+        let all = BTreeSet::from_iter(extents.chain(self.lane).chain(own).map(|it| it.reservation));
         Op::Renew(all.into_iter().collect())
     }
 

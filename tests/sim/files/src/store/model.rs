@@ -3,11 +3,11 @@
 use super::copies::StoredExtent;
 use crate::Checked;
 use crate::image::BLOCK;
-use collections::SortedMap;
 use files_protocol::Inode;
 use reactor::Mono;
 use s3::StoreConfig;
 use s3_protocol::*;
+use std::collections::BTreeMap;
 use volume::{Now, Range, WallTime};
 
 /// What a leader is told.
@@ -41,7 +41,7 @@ pub struct Version {
     /// What was put at once has one.
     pub parts: Vec<Part>,
     /// The data of the parts that were copied, by their numbers. Offsets count from the part's start.
-    pub pieces: SortedMap<u32, Vec<StoredExtent>>,
+    pub pieces: BTreeMap<u32, Vec<StoredExtent>>,
     /// The leader's number for it, once a lookup has shown that.
     pub number: Option<u64>,
     /// When it was replaced, or an upload was last added to.
@@ -78,12 +78,12 @@ pub struct Completed {
 pub struct Held {
     /// Without its usage. Its id is 0 until an answer has told it.
     pub bucket: Bucket,
-    pub documents: SortedMap<String, String>,
+    pub documents: BTreeMap<String, String>,
     pub rules: Vec<Rule>,
     /// The newest first.
-    pub versions: SortedMap<String, Vec<Version>>,
-    pub uploads: SortedMap<(String, UploadId), Version>,
-    pub completed: SortedMap<(String, UploadId), Completed>,
+    pub versions: BTreeMap<String, Vec<Version>>,
+    pub uploads: BTreeMap<(String, UploadId), Version>,
+    pub completed: BTreeMap<(String, UploadId), Completed>,
 }
 
 /// The usage of these buckets together.
@@ -147,13 +147,13 @@ pub struct Reserved {
 
 #[derive(Clone, Default)]
 pub struct Model {
-    pub buckets: SortedMap<String, Held>,
-    pub access_keys: SortedMap<String, AccessKey>,
-    pub reserved: SortedMap<ReservationId, Reserved>,
+    pub buckets: BTreeMap<String, Held>,
+    pub access_keys: BTreeMap<String, AccessKey>,
+    pub reserved: BTreeMap<ReservationId, Reserved>,
     /// Of all addresses that were given out.
     pub end: u64,
     /// To the changes that may come again.
-    pub replies: SortedMap<IdempotencyKey, Reply>,
+    pub replies: BTreeMap<IdempotencyKey, Reply>,
     /// The place of the newest version in the order of all.
     pub order: (VersionId, u64),
     pub last_upload: UploadId,

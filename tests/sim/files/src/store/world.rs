@@ -10,12 +10,12 @@ use super::work::{BUCKETS, KEYS, Work};
 use crate::image::{BLOCK, Blocks, Image, Shared, device};
 use crate::world::Counts;
 use crate::{Checked, Simulation};
-use collections::SortedSet;
 use placement::files::DATA_AT;
 use reactor::Mono;
 use s3::{Bug, Leader, StoreConfig};
 use s3_protocol::*;
 use sim_env::rng::Stream;
+use std::collections::BTreeSet;
 use volume::{Fault, ReplyTo, VolumeIdentity};
 use wire::HoldNumber;
 
@@ -41,7 +41,7 @@ pub struct World {
     model: Model,
     gateways: [Gateway; GATEWAYS],
     keys: Vec<&'static str>,
-    late: SortedSet<u64>,
+    late: BTreeSet<u64>,
     is_calm: bool,
 }
 
@@ -70,7 +70,7 @@ impl Simulation for World {
             model: Model::default(),
             gateways: Default::default(),
             keys,
-            late: SortedSet::new(),
+            late: BTreeSet::new(),
             is_calm: false,
         }
     }
@@ -406,7 +406,7 @@ impl World {
             calls.extend(self.next_tally());
         }
         let waiting =
-            SortedSet::from_iter(self.gateways.iter().flat_map(Gateway::calls).map(|it| it.idempotency_key));
+            BTreeSet::from_iter(self.gateways.iter().flat_map(Gateway::calls).map(|it| it.idempotency_key));
         self.model.replies.retain(|once, _| waiting.contains(once));
         let before = self.model.clone();
         let at = self.at;
@@ -472,7 +472,7 @@ impl World {
         self.pass(1000);
         let date_ms = self.at.date_ms;
         let due = |model: &Model| {
-            SortedSet::from_iter(
+            BTreeSet::from_iter(
                 model
                     .buckets
                     .values()
@@ -523,7 +523,7 @@ impl World {
     fn empty(&mut self) -> Checked {
         self.delete_all()?;
         (0..3).try_for_each(|_| self.idle(LEASE_MS + 1000))?;
-        let left = SortedSet::from_iter(self.image.borrow().blocks.data());
+        let left = BTreeSet::from_iter(self.image.borrow().blocks.data());
         ensure!(
             left.is_subset(&self.late),
             "{} blocks of data are left",

@@ -1,6 +1,6 @@
 //! Walks the trees of a sound database by SQLite's file format. It shares no code with the salvage, which it helps to judge.
 
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use wire::BLOCK_BYTES;
 
 const FILE_HEADER_BYTES: usize = 100;
@@ -73,8 +73,8 @@ impl Node {
 }
 
 /// All pages of a tree, by their numbers.
-pub fn walk(tree: &str, root: u64, read: impl Fn(u64) -> Option<Vec<u8>>) -> Option<SortedMap<u64, Page>> {
-    let mut pages = SortedMap::new();
+pub fn walk(tree: &str, root: u64, read: impl Fn(u64) -> Option<Vec<u8>>) -> Option<BTreeMap<u64, Page>> {
+    let mut pages = BTreeMap::new();
     let mut pending = vec![(root, "/".to_owned())];
     while let Some((number, path)) = pending.pop() {
         let Node { children, overflows } = Node::decode(number, &read(number)?);

@@ -9,10 +9,10 @@ use super::medium::{Loss, Medium};
 use super::{Case, Fixture, SETTLE_S, Sweep};
 use crate::Checked;
 use crate::image::{BLOCK, DATABASE_AT, SPARES_AT};
-use collections::SortedSet;
 use placement::files::DATA_AT;
 use placement::losses::Ledger;
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use volume::{Completion, Database, Device, Error, Fault, Io, Leader, Range, VolumeKind};
 
@@ -95,7 +95,7 @@ impl<F: Fixture> Sweep<F> {
     /// Makes changes while a page is unreadable, and again when it is back. Whatever a failed step has left behind, in the
     /// database or in memory, then shows in the check.
     pub(super) fn judge_undoing(&mut self, case: &Case) -> Checked {
-        let (copies, blocks): (SortedSet<u64>, _) =
+        let (copies, blocks): (BTreeSet<u64>, _) =
             case.blocks.iter().partition(|block| COPIES.contains(block));
         let address = blocks.first().map_or(0, |block| block * BLOCK);
         if blocks.len() > 1 || address < DATABASE_AT {

@@ -8,10 +8,9 @@ use super::driver::{Driver, LATER, START, checkpoint};
 use super::layout::block_of;
 use crate::Checked;
 use crate::image::{BLOCK, numbers};
-use collections::SortedSet;
 use placement::files::DATA_AT;
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::rc::Rc;
@@ -29,7 +28,7 @@ const TICKS_PER_S: f64 = 100.0;
 
 struct FileImage {
     file: File,
-    written: RefCell<SortedSet<u64>>,
+    written: RefCell<BTreeSet<u64>>,
     lost: Cell<Option<u64>>,
 }
 

@@ -6,9 +6,9 @@ use super::medium::Medium;
 use super::{Fixture, Repaired, SETTLE_S, content};
 use crate::Checked;
 use crate::image::BLOCK;
-use collections::SortedMap;
 use files::{FileSystemConfig, FileSystemVolume, Request};
 use files_protocol::*;
+use std::collections::BTreeMap;
 use volume::repair::Rules;
 use volume::{Device, Fault, Findings, Leader};
 use wire::ImageId;
@@ -28,12 +28,12 @@ struct File {
     bytes: Option<Vec<u8>>,
     extents: Vec<MappedExtent>,
     xattr: Option<Vec<u8>>,
-    entries: SortedMap<Vec<u8>, Inode>,
+    entries: BTreeMap<Vec<u8>, Inode>,
     /// What each of `USERS` may do with it by any path.
     access: [u32; 3],
 }
 
-type Files = SortedMap<Inode, File>;
+type Files = BTreeMap<Inode, File>;
 
 pub struct FileSystem {
     files: Files,
@@ -214,14 +214,7 @@ impl Driver<FileSystem> {
 
 impl File {
     fn unreadable(attr: Attr) -> Self {
-        Self {
-            attr,
-            bytes: None,
-            extents: Vec::new(),
-            xattr: None,
-            entries: SortedMap::new(),
-            access: [0; 3],
-        }
+        Self { attr, bytes: None, extents: Vec::new(), xattr: None, entries: BTreeMap::new(), access: [0; 3] }
     }
 
     fn has_intact_data(&self, medium: &Medium) -> bool {

@@ -4,8 +4,8 @@ use super::btree::{self, Page};
 use super::medium::Medium;
 use crate::Checked;
 use crate::image::{BLOCK, DATABASE_AT, MIRROR_AT, SPARES_AT, numbers};
-use collections::{SortedMap, SortedSet};
 use placement::files::DATA_AT;
+use std::collections::{BTreeMap, BTreeSet};
 use volume::Database;
 
 const LOG_AT: u64 = 1 << 20;
@@ -47,9 +47,9 @@ struct Cell {
 #[derive(Default)]
 pub struct Impact {
     /// The tables and the subjects of the rows that are lost, or cannot be told from deleted ones.
-    touched: SortedSet<(String, String)>,
+    touched: BTreeSet<(String, String)>,
     /// Those of them of which bytes are lost.
-    destroyed: SortedSet<(String, String)>,
+    destroyed: BTreeSet<(String, String)>,
     /// The rows in and below the lost pages.
     pub unreachable_rows: u64,
     /// The only copy of a page of some tree is lost.
@@ -77,16 +77,16 @@ impl Impact {
 #[derive(Default)]
 pub struct Layout {
     trees: &'static [Tree],
-    pages: SortedMap<u64, Page>,
-    cells: SortedMap<&'static str, Vec<Cell>>,
+    pages: BTreeMap<u64, Page>,
+    cells: BTreeMap<&'static str, Vec<Cell>>,
     /// The address of the last frame of each page that is in the log.
-    frames: SortedMap<u64, u64>,
+    frames: BTreeMap<u64, u64>,
     /// The addresses of the frames that end commits.
-    commits: SortedSet<u64>,
+    commits: BTreeSet<u64>,
     /// The last block that a reader of the log needs to find its end.
     last_log_block: u64,
     /// The block with the spare copy of each page that has one.
-    spares: SortedMap<u64, u64>,
+    spares: BTreeMap<u64, u64>,
 }
 
 pub fn block_of(page: u64) -> u64 {
@@ -145,7 +145,7 @@ impl Layout {
     }
 
     /// The lost blocks that no second copy has to make up for.
-    fn unrestorable(&self, lost: &SortedSet<u64>) -> SortedSet<u64> {
+    fn unrestorable(&self, lost: &BTreeSet<u64>) -> BTreeSet<u64> {
         let mut ends = self.commits.iter().rev().map(|frame| (frame + FRAME_BYTES) / BLOCK);
         let last = ends.next().unwrap_or(LOG_AT / BLOCK);
         let last_commit = ends.next().unwrap_or(LOG_AT / BLOCK);
@@ -212,7 +212,7 @@ impl Layout {
     }
 
     /// For each page in the log: its block in the database, and the log from the end of its last commit on.
-    pub fn tails(&self) -> impl Iterator<Item = (u64, SortedSet<u64>)> {
+    pub fn tails(&self) -> impl Iterator<Item = (u64, BTreeSet<u64>)> {
         self.frames.iter().filter_map(|(page, frame)| {
             let commit = self.commits.range(frame..).next()?;
             let tail = (commit + FRAME_BYTES) / BLOCK..=self.last_log_block;
@@ -221,7 +221,7 @@ impl Layout {
     }
 
     /// The end of the log, and the mirror. A commit writes both at once, so a drive that has both may store them side by side.
-    pub fn end_of_log_with_mirror(&self, written: &SortedSet<u64>) -> SortedSet<u64> {
+    pub fn end_of_log_with_mirror(&self, written: &BTreeSet<u64>) -> BTreeSet<u64> {
         let mirror = written.range(MIRROR_AT / BLOCK..block_of(1)).copied();
         mirror.chain([self.last_log_block - 1, self.last_log_block]).collect()
     }
@@ -250,7 +250,7 @@ impl Layout {
         }
     }
 
-    pub fn print(&self, lost: &SortedSet<u64>) {
+    pub fn print(&self, lost: &BTreeSet<u64>) {
         println!(
             "  the log ends in block {}; lost: {:?}",
             self.last_log_block,
@@ -267,9 +267,9 @@ impl Layout {
 
     /// A long row may have come from a page whose earlier state is lost. Nothing then shows that its overflow pages are its own, so it
     /// fares as if they were lost.
-    fn touch_moved_long_rows(&self, lost: &SortedSet<u64>, impact: &mut Impact) {
+    fn touch_moved_long_rows(&self, lost: &BTreeSet<u64>, impact: &mut Impact) {
         let rewritten = self.frames.keys().filter(|page| lost.contains(&block_of(**page)));
-        let trees = SortedSet::from_iter(rewritten.filter_map(|page| Some(&self.pages.get(page)?.tree)));
+        let trees = BTreeSet::from_iter(rewritten.filter_map(|page| Some(&self.pages.get(page)?.tree)));
 
         for Page { tree, path, .. } in self.pages.values().filter(|page| trees.contains(&page.tree)) {
             for cell in self.cells.get(tree.as_str()).into_iter().flatten() {
@@ -281,11 +281,11 @@ impl Layout {
         }
     }
 
-    pub fn impact(&self, blocks: &SortedSet<u64>) -> Impact {
+    pub fn impact(&self, blocks: &BTreeSet<u64>) -> Impact {
         let is_single = blocks.len() == 1;
         let blocks = &self.unrestorable(blocks);
         let in_database = blocks.iter().filter_map(|block| page_in(*block));
-        let mut lost = SortedSet::from_iter(in_database.filter(|page| !self.frames.contains_key(page)));
+        let mut lost = BTreeSet::from_iter(in_database.filter(|page| !self.frames.contains_key(page)));
         let is_hit = |frame: &u64| blocks.range(numbers(*frame, FRAME_BYTES)).next().is_some();
         lost.extend(self.frames.iter().filter(|(_, address)| is_hit(address)).map(|(page, _)| *page));
 

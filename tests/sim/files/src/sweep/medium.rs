@@ -1,10 +1,9 @@
 //! An image in memory that has lost blocks, and whose writer can be cut off.
 
 use crate::image::{BLOCK, Blocks, numbers};
-use collections::SortedSet;
 use placement::losses::Ledger;
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 use volume::{Completion, Device, Fault, Io, Range};
 
@@ -19,9 +18,9 @@ pub enum Loss {
 #[derive(Clone, Default)]
 struct State {
     blocks: Blocks,
-    unreadable: SortedSet<u64>,
+    unreadable: BTreeSet<u64>,
     /// All blocks that were ever lost.
-    lost: SortedSet<u64>,
+    lost: BTreeSet<u64>,
     /// Writes and discards, so far and at most.
     writes: u64,
     writes_max: Option<u64>,
@@ -73,11 +72,11 @@ impl Medium {
         Box::new(Port { medium: self.clone(), completions: VecDeque::new() })
     }
 
-    pub fn written(&self) -> SortedSet<u64> {
+    pub fn written(&self) -> BTreeSet<u64> {
         self.0.borrow().blocks.0.keys().copied().collect()
     }
 
-    pub fn lose(&self, blocks: &SortedSet<u64>, loss: Loss) {
+    pub fn lose(&self, blocks: &BTreeSet<u64>, loss: Loss) {
         let mut state = self.0.borrow_mut();
         state.blocks.0.retain(|block, _| !blocks.contains(block));
         state.lost.extend(blocks);

@@ -6,8 +6,8 @@ use super::medium::Medium;
 use super::{Fixture, Sweep};
 use crate::Checked;
 use crate::image::{BLOCK, DATABASE_AT, SPARES_AT};
-use collections::SortedSet;
 use placement::files::DATA_AT;
+use std::collections::BTreeSet;
 use volume::{Leader, VolumeIdentity};
 use wire::HoldNumber;
 
@@ -18,11 +18,11 @@ const RUN_KIB: [u64; 2] = [16, 64];
 pub struct LostRun {
     pub class: String,
     pub first: u64,
-    pub blocks: SortedSet<u64>,
+    pub blocks: BTreeSet<u64>,
 }
 
 /// The runs that begin at each written block before the data.
-pub fn all(written: &SortedSet<u64>) -> Vec<LostRun> {
+pub fn all(written: &BTreeSet<u64>) -> Vec<LostRun> {
     let mut runs = Vec::new();
     for &first in written.range(..DATA_AT / BLOCK) {
         let area = match first * BLOCK {
@@ -45,7 +45,7 @@ pub fn under_hold(hold: u64) -> VolumeIdentity {
 
 impl<F: Fixture> Sweep<F> {
     /// Lets the next holder take over, which has to heal the log. Returns what the run may cost.
-    pub(super) fn take_over_after_run(&self, damaged: &Medium, blocks: &SortedSet<u64>) -> Checked<Impact> {
+    pub(super) fn take_over_after_run(&self, damaged: &Medium, blocks: &BTreeSet<u64>) -> Checked<Impact> {
         Leader::<F::Volume>::open_with(damaged.device(), under_hold(self.last_hold + 1), F::config(), LATER)
             .map_err(|error| format!("the next leader does not start: {error}"))?;
 

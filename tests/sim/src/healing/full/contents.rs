@@ -6,7 +6,6 @@ use super::store::{Store, StoredObject};
 use crate::healing::guest::{Guest, GuestState, RequestKind};
 use crate::healing::script::{REPORTS_NS, Script};
 use crate::world::Over;
-use collections::{SortedMap, SortedSet};
 use engine_control::txn::change::change_settings;
 use engine_control::txn::images;
 use engine_control::txn::snapshots::{self, NewSnapshot};
@@ -14,6 +13,7 @@ use placement::layers::{SNAPSHOTS, Snapshot};
 use placement::{FIRST_DATA_OBJECT, PgRecord, Settings};
 use sim_env::clock::NodeClock;
 use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::rc::Rc;
 use wire::layers::Level;
@@ -69,7 +69,7 @@ pub(in crate::healing) struct Belongings {
     ids: Vec<ImageId>,
     done: Vec<Removal>,
     /// The objects of those images that have been discarded or deleted.
-    deleted: SortedSet<(ImageId, u64)>,
+    deleted: BTreeSet<(ImageId, u64)>,
 }
 
 /// The blocks of a stack that its image reads, and those that lie beneath others. The lowest layer comes first.
@@ -173,7 +173,7 @@ impl Script {
         let (_, reports) = self.map();
         let scheme = self.pool().scheme();
         let records = self.records();
-        let mut free_bytes: SortedMap<SliceId, i64> = reports
+        let mut free_bytes: BTreeMap<SliceId, i64> = reports
             .slices()
             .map(|(slice, stat)| (slice, (stat.size_bytes * percent / 100) as i64 - stat.used_bytes as i64))
             .collect();

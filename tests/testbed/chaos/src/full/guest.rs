@@ -6,7 +6,7 @@ use crate::history::{self, Access, Event};
 use crate::load::{Layout, Load, LoadPlan, Sharing, Timeline, Tolerance, read_back};
 use crate::rig::{POOL, Rig};
 use crate::rng::Rng;
-use collections::SortedSet;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -93,7 +93,7 @@ impl Guest {
         let events = self.load.take().map_or(Ok(Vec::new()), Load::finish)?;
 
         let writes = events.iter().filter(|event| event.access == Access::Write);
-        let written: SortedSet<u32> = writes.map(|event| event.block).collect();
+        let written: BTreeSet<u32> = writes.map(|event| event.block).collect();
         self.events.extend(events);
         Ok(Observed {
             longest_wait: self.timeline.take_slowest(),

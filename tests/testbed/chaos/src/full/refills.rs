@@ -7,8 +7,8 @@ use super::pauses::WAIT_MAX;
 use super::{Bench, Row};
 use crate::error::ChaosError;
 use crate::rig::Rig;
-use collections::SortedMap;
 use placement::PgRecord;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use support_os::deadline::Stopwatch;
 
@@ -49,7 +49,7 @@ impl MemoryGrowth {
 
 /// The growth of each running node.
 #[derive(Default)]
-struct MemoryWatch(SortedMap<usize, MemoryGrowth>);
+struct MemoryWatch(BTreeMap<usize, MemoryGrowth>);
 
 impl MemoryWatch {
     fn sample(&mut self, rig: &Rig) -> Result<(), ChaosError> {

@@ -1,7 +1,7 @@
 //! What a rig's nodes want of the processors.
 
 use super::Rig;
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;
@@ -10,8 +10,8 @@ impl Rig {
     /// How long a node's data core has wanted a CPU since its start, together with the threads in which the kernel
     /// writes its files: the time that they had one, and the time that they waited for one. It is given by thread, since
     /// those of the kernel come and go.
-    pub fn data_core_wanted(&self, index: usize) -> SortedMap<OsString, Duration> {
-        let Some(pid) = self.fleet.pid(index) else { return SortedMap::new() };
+    pub fn data_core_wanted(&self, index: usize) -> BTreeMap<OsString, Duration> {
+        let Some(pid) = self.fleet.pid(index) else { return BTreeMap::new() };
         let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
         threads
             .filter_map(|thread| Some((thread.file_name(), wanted_by_data_core(&thread.path())?)))

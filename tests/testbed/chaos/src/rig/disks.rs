@@ -7,9 +7,9 @@ use crate::faulty::FaultyDisk;
 use crate::isolate;
 use crate::net::Net;
 use admin_cluster::Error;
-use collections::SortedSet;
 use demo::fleet::Fleet;
 use placement::{Node, key};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use wire::{NodeId, SliceId};
@@ -93,7 +93,7 @@ impl Rig {
     }
 
     /// The slices of a node's second disk.
-    pub fn faulty_slices(&mut self, index: usize) -> Result<SortedSet<SliceId>, ChaosError> {
+    pub fn faulty_slices(&mut self, index: usize) -> Result<BTreeSet<SliceId>, ChaosError> {
         let lacks = || ChaosError::Demand(format!("node {} has no second disk", index + 1));
         let path = self.faulty.get(index).ok_or_else(lacks)?.path.display().to_string();
         let found = self.admin.get::<Node>(&key::node(NodeId(index as u64 + 1)))?;

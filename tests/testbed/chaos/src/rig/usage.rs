@@ -3,12 +3,12 @@
 use super::Rig;
 use crate::error::ChaosError;
 use admin_cluster::scrape::{data_core_sum, scrape};
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use support_os::procfs::{self, ThreadUsage};
 
 /// The CPU time of all threads of all running nodes at one moment, by thread.
-pub struct CpuReading(SortedMap<u32, ThreadUsage>);
+pub struct CpuReading(BTreeMap<u32, ThreadUsage>);
 
 impl CpuReading {
     /// The CPU time that was used after an earlier reading.
@@ -29,7 +29,7 @@ impl Rig {
 
     /// Reads the CPU time of the running nodes.
     pub fn read_cpu(&self) -> Result<CpuReading, ChaosError> {
-        let mut threads = SortedMap::new();
+        let mut threads = BTreeMap::new();
         for index in self.running() {
             let usage = procfs::thread_usage(self.pid(index)?);
             threads.extend(usage.map_err(ChaosError::io("read a node's CPU time"))?);

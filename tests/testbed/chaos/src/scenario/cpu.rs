@@ -4,9 +4,9 @@ use super::{Scenario, usual};
 use crate::error::ChaosError;
 use crate::rig::POOL;
 use crate::stage::Stage;
-use collections::SortedMap;
 use demo::fio::{FioJob, FioRun};
 use placement::PgRecord;
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -124,7 +124,7 @@ fn oversubscribed(stage: &mut Stage) -> Result<(), ChaosError> {
 }
 
 /// How long each node's data core has wanted a CPU. A thread that has ended keeps the time that it had at the last look.
-struct CpuDemand(Vec<SortedMap<OsString, Duration>>);
+struct CpuDemand(Vec<BTreeMap<OsString, Duration>>);
 
 impl CpuDemand {
     fn new(stage: &Stage) -> Self {
@@ -149,8 +149,8 @@ impl CpuDemand {
 }
 
 fn nothing_changed(
-    before: &SortedMap<PgId, PgRecord>,
-    after: &SortedMap<PgId, PgRecord>,
+    before: &BTreeMap<PgId, PgRecord>,
+    after: &BTreeMap<PgId, PgRecord>,
 ) -> Result<(), ChaosError> {
     let changed = after.iter().filter(|(pg, record)| before.get(pg) != Some(record));
     let lines: Vec<String> =
@@ -165,7 +165,7 @@ fn nothing_changed(
 }
 
 /// Waits until nothing changes by itself any more; returns all placement groups' records.
-fn wait_at_rest(stage: &mut Stage) -> Result<SortedMap<PgId, PgRecord>, ChaosError> {
+fn wait_at_rest(stage: &mut Stage) -> Result<BTreeMap<PgId, PgRecord>, ChaosError> {
     let mut known = stage.rig.records()?;
     let mut since = Stopwatch::start();
     stage.rig.wait_until("placement groups to be at rest", |rig| {

@@ -8,9 +8,9 @@ use crate::load::{BLOCK, MAGIC};
 use crate::rig::{POOL, Rig};
 use crate::stage::{Form, Setting, Stage};
 use client::{Op, OpenMode};
-use collections::SortedSet;
 use placement::{Live, key};
 use reactor::IoBuf;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use wire::{NodeId, OBJECT_BYTES, SliceId};
 
@@ -97,7 +97,7 @@ fn some_victim(stage: &mut Stage) -> Result<usize, ChaosError> {
     Err(ChaosError::Demand("no second disk is primary of anything".into()))
 }
 
-fn failed(rig: &mut Rig, index: usize) -> Result<SortedSet<SliceId>, ChaosError> {
+fn failed(rig: &mut Rig, index: usize) -> Result<BTreeSet<SliceId>, ChaosError> {
     let live = rig.admin.get::<Live>(&key::live(NodeId(index as u64 + 1)))?;
     Ok(live.map(|(live, _)| live.failed.into_iter().collect()).unwrap_or_default())
 }
@@ -127,7 +127,7 @@ fn goes_out(stage: &mut Stage, victim: usize) -> Result<(), ChaosError> {
     Ok(())
 }
 
-fn wait_clean_without(stage: &mut Stage, bad: &SortedSet<SliceId>) -> Result<(), ChaosError> {
+fn wait_clean_without(stage: &mut Stage, bad: &BTreeSet<SliceId>) -> Result<(), ChaosError> {
     stage.operations(400)?;
     stage.rig.wait_clean()?;
     stage.rig.wait_until("all copies to be elsewhere", |rig| {
@@ -316,7 +316,7 @@ fn is_emptied(stage: &mut Stage, victim: usize) -> Result<(), ChaosError> {
     let bad = stage.rig.faulty_slices(victim)?;
     stage.rig.wait_until("the disk to be suspect", |rig| {
         let live = rig.admin.get::<Live>(&key::live(NodeId(victim as u64 + 1)))?;
-        Ok(live.is_some_and(|(live, _)| SortedSet::from_iter(live.slow) == bad))
+        Ok(live.is_some_and(|(live, _)| BTreeSet::from_iter(live.slow) == bad))
     })?;
     stage.say("it is suspect");
 

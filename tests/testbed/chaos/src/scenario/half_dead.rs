@@ -9,8 +9,8 @@ use crate::net::{CLUSTER_NETWORK, Direction};
 use crate::rig::POOL;
 use crate::stage::{Form, Setting, Stage};
 use admin_reports::health::ClusterStatus;
-use collections::SortedSet;
 use engine_control::problems::Scope;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use support_os::deadline::{Deadline, Stopwatch};
 
@@ -141,7 +141,7 @@ fn for_each_role(
 struct Trial {
     effect: Effect,
     /// `status` must name exactly one of these sets of nodes.
-    culprits: Vec<SortedSet<usize>>,
+    culprits: Vec<BTreeSet<usize>>,
     answers_before: u64,
 }
 
@@ -204,7 +204,7 @@ fn answers_during(
 }
 
 /// The nodes that are the subject of a problem.
-fn named_nodes(stage: &mut Stage) -> Result<SortedSet<usize>, ChaosError> {
+fn named_nodes(stage: &mut Stage) -> Result<BTreeSet<usize>, ChaosError> {
     let status = ClusterStatus::read(&mut stage.rig.admin)?;
     let nodes = status.problem_list.iter().filter_map(|problem| match problem.subject.scope {
         Scope::Node(node) => Some(node.0 as usize - 1),

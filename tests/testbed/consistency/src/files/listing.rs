@@ -5,7 +5,7 @@ use crate::finding::Checked;
 use crate::history::{Evidence, History};
 use crate::judge::listing::{self, Entry, Op, parse_entry};
 use crate::stage::Client;
-use collections::SortedSet;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 const STEPS: u64 = 6;
@@ -18,7 +18,7 @@ struct Lister<'a> {
     dir: &'a Workdir<'a>,
     history: &'a History<Op>,
     /// Only this client changes these.
-    own: SortedSet<Entry>,
+    own: BTreeSet<Entry>,
 }
 
 pub(super) fn run(dir: &Workdir<'_>) -> Checked<Evidence> {
@@ -26,7 +26,7 @@ pub(super) fn run(dir: &Workdir<'_>) -> Checked<Evidence> {
 
     let history = History::new();
     dir.run(1, |client| {
-        let mut lister = Lister { dir, history: &history, own: SortedSet::new() };
+        let mut lister = Lister { dir, history: &history, own: BTreeSet::new() };
         for _ in 0..NAMES_PER_HOST {
             lister.add(client)?;
         }

@@ -3,7 +3,7 @@
 use crate::finding::{Anomaly, Checked};
 use crate::history::{Event, Evidence};
 use crate::record::{Bytes, Record};
-use collections::SortedMap;
+use std::collections::BTreeMap;
 
 pub type Name = &'static str;
 
@@ -41,7 +41,7 @@ pub struct Op {
 #[derive(Default)]
 struct Directory {
     /// Indexes into `files`.
-    names: SortedMap<Name, usize>,
+    names: BTreeMap<Name, usize>,
     files: Vec<Vec<u8>>,
 }
 

@@ -4,7 +4,7 @@
 
 use crate::finding::{Anomaly, Checked};
 use crate::history::{Event, Evidence, NEVER};
-use collections::SortedSet;
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 
 const VISITS_MAX: usize = 1_000_000;
@@ -28,7 +28,7 @@ struct Prefix<M> {
 
 pub fn judge<M: Model>(initial: M, events: &[Event<M::Op>]) -> Checked<Evidence> {
     let mut stack = vec![Prefix { next: 0, skipped: Vec::new(), state: initial.clone() }];
-    let mut visited = SortedSet::new();
+    let mut visited = BTreeSet::new();
     let mut furthest: Option<&Event<M::Op>> = None;
     let mut furthest_state = initial;
 

@@ -5,7 +5,7 @@
 
 use crate::finding::{Anomaly, Checked};
 use crate::history::{Event, Evidence};
-use collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The number in a name.
 pub type Entry = u32;
@@ -34,7 +34,7 @@ impl Lifetime<'_> {
     }
 }
 
-type Lifetimes<'a> = SortedMap<Entry, Lifetime<'a>>;
+type Lifetimes<'a> = BTreeMap<Entry, Lifetime<'a>>;
 
 pub fn judge(events: &[Event<Op>]) -> Checked<Evidence> {
     let lifetimes = lifetimes(events)?;
@@ -77,7 +77,7 @@ fn lifetimes(events: &[Event<Op>]) -> Checked<Lifetimes<'_>> {
 }
 
 fn judge_listing(lifetimes: &Lifetimes<'_>, listing: &Event<Op>, entries: &[Entry]) -> Checked {
-    let mut seen = SortedSet::new();
+    let mut seen = BTreeSet::new();
     for entry in entries {
         if !seen.insert(entry) {
             return Anomaly::Duplicated.found(format!("{entry} is twice in {listing}"));

@@ -3,7 +3,7 @@
 use crate::finding::{Anomaly, Checked};
 use crate::history::{Event, Evidence, Time};
 use crate::record::{Bytes, Record};
-use collections::SortedMap;
+use std::collections::BTreeMap;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Inode(pub u64);
@@ -28,7 +28,7 @@ pub enum Op {
     },
 }
 
-pub type Contents = SortedMap<Inode, Vec<u8>>;
+pub type Contents = BTreeMap<Inode, Vec<u8>>;
 
 /// An append, and where it ends in its file.
 struct Placed<'a> {
@@ -41,7 +41,7 @@ pub fn judge(events: &[Event<Op>], contents: &Contents) -> Checked<Evidence> {
     let appends_beyond =
         |file, offset| placed.get(&file).into_iter().flatten().filter(move |it| it.end > offset);
 
-    let mut rotations = SortedMap::<Inode, &Event<Op>>::new();
+    let mut rotations = BTreeMap::<Inode, &Event<Op>>::new();
     let mut evidence = 0;
     for event in events {
         match event.what {
@@ -76,8 +76,8 @@ pub fn judge(events: &[Event<Op>], contents: &Contents) -> Checked<Evidence> {
 fn place_appends<'a>(
     events: &'a [Event<Op>],
     contents: &Contents,
-) -> Checked<SortedMap<Inode, Vec<Placed<'a>>>> {
-    let mut appends = SortedMap::new();
+) -> Checked<BTreeMap<Inode, Vec<Placed<'a>>>> {
+    let mut appends = BTreeMap::new();
     for event in events {
         if let Op::Appended(file, record) = event.what {
             appends.insert((file, record), event);
@@ -85,7 +85,7 @@ fn place_appends<'a>(
     }
 
     let mut missing = appends.clone();
-    let mut all = SortedMap::new();
+    let mut all = BTreeMap::new();
     for (&file, bytes) in contents {
         let mut placed: Vec<Placed<'_>> = Vec::new();
         let mut end = 0;

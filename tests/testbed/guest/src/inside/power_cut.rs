@@ -9,8 +9,8 @@ use crate::error::{GuestError, demand};
 use crate::manifest::{ACKED, Ack};
 use admin_cluster::cluster::{Cluster, OpenImage};
 use client::{IoDone, Op, OpenMode, Options};
-use collections::{SortedMap, SortedSet};
 use reactor::IoBuf;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::net::SocketAddr;
@@ -70,7 +70,7 @@ pub struct Writer {
     next_stamp: u64,
     rng: Rng,
     /// Blocks with a write in flight, and its stamp.
-    busy: SortedMap<u64, u64>,
+    busy: BTreeMap<u64, u64>,
 }
 
 impl Writer {
@@ -79,7 +79,7 @@ impl Writer {
         let mut cluster = Cluster::with_options(controls, Options::default())?;
         let image = cluster.open(IMAGE, OpenMode::ReadWrite)?;
         let next_stamp = boot * STAMPS_PER_BOOT;
-        Ok(Self { cluster, image, blocks, next_stamp, rng: Rng::new(boot + 1), busy: SortedMap::new() })
+        Ok(Self { cluster, image, blocks, next_stamp, rng: Rng::new(boot + 1), busy: BTreeMap::new() })
     }
 
     /// Writes as long as there are to be `more`, as many at once as ever; `acked` hears of each when it is acknowledged.
@@ -130,7 +130,7 @@ impl Writer {
 
     /// Reads everything: each block must hold its last acknowledged write, or a later one that got no answer.
     pub fn verify(&mut self, acked: &[Ack]) -> Result<(), GuestError> {
-        let mut last = SortedMap::new();
+        let mut last = BTreeMap::new();
         for ack in acked {
             let newest = last.entry(ack.block).or_insert(ack.stamp);
             *newest = ack.stamp.max(*newest);
@@ -240,7 +240,7 @@ pub fn acknowledged_writes_survive_a_power_cut(context: &Context) -> Result<(), 
     let nodes = nodes_on(context, files.path(), &disks)?;
     nodes.wait_clean()?;
     Writer::open(&nodes.controls(), BLOCKS, 0)?.verify(&acks)?;
-    let writes: SortedSet<u64> = acks.iter().map(|ack| ack.stamp).collect();
+    let writes: BTreeSet<u64> = acks.iter().map(|ack| ack.stamp).collect();
     demand(writes.len() == acks.len(), || "a write was acknowledged twice".into())?;
     nodes.end(&[])
 }

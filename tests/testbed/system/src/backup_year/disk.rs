@@ -1,7 +1,7 @@
 //! What the model knows of a disk: all that it has ever been, and the points that the passive site has of it.
 
 use super::contents::Contents;
-use collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A disk at one moment.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -9,11 +9,11 @@ pub struct State {
     pub name: String,
     pub pool: String,
     pub contents: Contents,
-    pub labels: SortedMap<String, String>,
+    pub labels: BTreeMap<String, String>,
     /// Its limit of operations in a second, or 0.
     pub iops: u64,
     /// Those that its user has taken.
-    pub snapshots: SortedMap<String, Contents>,
+    pub snapshots: BTreeMap<String, Contents>,
 }
 
 impl State {
@@ -22,9 +22,9 @@ impl State {
             name: name.to_owned(),
             pool: pool.to_owned(),
             contents,
-            labels: SortedMap::new(),
+            labels: BTreeMap::new(),
             iops: 0,
-            snapshots: SortedMap::new(),
+            snapshots: BTreeMap::new(),
         }
     }
 }
@@ -47,7 +47,7 @@ pub struct Disk {
     /// What it was in the last whole run, which is all that the passive site knows. `None` if it was not live.
     pub listed: Option<State>,
     /// The times of its points, as the judge has last found them.
-    pub points: SortedSet<u64>,
+    pub points: BTreeSet<u64>,
     /// What its copy was called then. `None` until the job has a copy outside the trash, also after the disk has come back.
     pub copy_name: Option<String>,
     /// Each state, with the time at which it began. No disk changes during a run.
@@ -62,7 +62,7 @@ impl Disk {
             since_ms: now_ms,
             made_ms: now_ms,
             listed: None,
-            points: SortedSet::new(),
+            points: BTreeSet::new(),
             copy_name: None,
             history,
         }

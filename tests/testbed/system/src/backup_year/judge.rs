@@ -5,9 +5,9 @@ use super::contents::{Contents, Serial};
 use super::disk::Disk;
 use super::rules::Schedule;
 use super::site::{Site, read, text};
-use collections::{SortedMap, SortedSet};
 use meta::backup::coverage::Side;
 use meta::date::date;
+use std::collections::{BTreeMap, BTreeSet};
 use support_os::process::parallel_map;
 
 /// The points that are read at once.
@@ -29,8 +29,8 @@ impl Year {
 
     /// Whatever the sites say, each point has the bytes that its disk had then, and none that the rules promise is gone.
     pub(super) fn judge_points(&mut self) {
-        let mut times: SortedMap<Serial, SortedSet<u64>> = SortedMap::new();
-        let mut names = SortedMap::new();
+        let mut times: BTreeMap<Serial, BTreeSet<u64>> = BTreeMap::new();
+        let mut names = BTreeMap::new();
         for point in self.read_points() {
             let serial = point.contents.serial();
             let disk = self.disks.get(&serial).unwrap_or_else(|| panic!("{} is of no disk", point.spec));
@@ -67,7 +67,7 @@ impl Year {
                 continue;
             }
 
-            let all = SortedSet::from_iter(disk.points.union(&found).copied());
+            let all = BTreeSet::from_iter(disk.points.union(&found).copied());
             let promised = self.job().promised(disk.state(), &all);
             let lost = Vec::from_iter(promised.difference(&found).map(|ms| date(*ms)));
             assert!(

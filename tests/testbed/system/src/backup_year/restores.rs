@@ -4,9 +4,9 @@ use super::Year;
 use super::contents::Serial;
 use super::disk::{Disk, Fate, State};
 use super::site::text;
-use collections::SortedMap;
 use meta::backup::{GROUP_LABEL, POINT_PREFIX};
 use meta::date::date;
+use std::collections::BTreeMap;
 
 /// A point of a disk.
 #[derive(Clone, Copy)]
@@ -141,7 +141,7 @@ impl Year {
         if let Some(entry) = entry {
             let name = self.free_name();
             self.active.run(&format!("trash restore {entry} {name}"));
-            self.adopt(State { name: name.to_owned(), snapshots: SortedMap::new(), ..original });
+            self.adopt(State { name: name.to_owned(), snapshots: BTreeMap::new(), ..original });
             self.remove_former_points(name);
         }
     }

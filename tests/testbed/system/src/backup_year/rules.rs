@@ -1,8 +1,8 @@
 //! What a job promises, written from the manual and without the product's code for it.
 
 use super::disk::State;
-use collections::SortedSet;
 use meta::date::{DAY_S, WEEK_S, date};
+use std::collections::BTreeSet;
 
 pub const EXCLUDE_LABEL: &str = "backup.exclude";
 
@@ -38,8 +38,8 @@ impl Retention {
     }
 
     /// The points that have to stay: the newest, and the first of each of the last periods that have one.
-    pub fn promised(self, points: &SortedSet<u64>) -> SortedSet<u64> {
-        let mut promised = SortedSet::from_iter(points.iter().rev().take(self.newest.max(1)).copied());
+    pub fn promised(self, points: &BTreeSet<u64>) -> BTreeSet<u64> {
+        let mut promised = BTreeSet::from_iter(points.iter().rev().take(self.newest.max(1)).copied());
         promised.extend(firsts(points, self.daily, |ms| ms / 1000 / DAY_S));
         promised.extend(firsts(points, self.weekly, |ms| ms / 1000 / WEEK_S));
         promised.extend(firsts(points, self.monthly, |ms| date(ms)[.."2031-04".len()].to_owned()));
@@ -47,7 +47,7 @@ impl Retention {
     }
 }
 
-fn firsts<P: PartialEq>(points: &SortedSet<u64>, count: usize, period_of: impl Fn(u64) -> P) -> Vec<u64> {
+fn firsts<P: PartialEq>(points: &BTreeSet<u64>, count: usize, period_of: impl Fn(u64) -> P) -> Vec<u64> {
     let mut firsts = Vec::from_iter(points.iter().copied());
     firsts.dedup_by_key(|ms| period_of(*ms));
     firsts.split_off(firsts.len().saturating_sub(count))
@@ -100,12 +100,12 @@ impl Job {
     }
 
     /// Those of a disk's points that have to stay. The rules of its schedules add up, and an excluded disk is not pruned.
-    pub fn promised(&self, disk: &State, points: &SortedSet<u64>) -> SortedSet<u64> {
+    pub fn promised(&self, disk: &State, points: &BTreeSet<u64>) -> BTreeSet<u64> {
         if !self.covers(disk) {
             return points.clone();
         }
 
-        let mut promised = SortedSet::new();
+        let mut promised = BTreeSet::new();
         for schedule in self.schedules().filter(|schedule| self.applies(schedule, disk)) {
             promised.extend(schedule.retention.promised(points));
         }

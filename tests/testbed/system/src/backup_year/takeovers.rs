@@ -5,7 +5,7 @@ use super::contents::{Contents, Serial};
 use super::disk::Fate;
 use super::judge::Found;
 use super::site::text;
-use collections::SortedMap;
+use std::collections::BTreeMap;
 
 impl Year {
     pub(super) fn change_sites(&mut self) {
@@ -33,7 +33,7 @@ impl Year {
 
         // Points come the oldest first, so the last one of each disk stays.
         let points = self.read_points().into_iter();
-        let last_points = SortedMap::from_iter(points.map(|point| (point.contents.serial(), point)));
+        let last_points = BTreeMap::from_iter(points.map(|point| (point.contents.serial(), point)));
         self.passive.run(&format!("backup promote {} --force", self.job().name));
 
         let split = self.passive.attempt(&format!("backup run {}", self.job().name));
@@ -62,8 +62,8 @@ impl Year {
     }
 
     /// Has the model follow a forced promotion. Returns the contents that only the old site has of the promoted disks.
-    fn go_back_to(&mut self, last_points: &SortedMap<Serial, Found>) -> SortedMap<Serial, Contents> {
-        let mut unsent = SortedMap::new();
+    fn go_back_to(&mut self, last_points: &BTreeMap<Serial, Found>) -> BTreeMap<Serial, Contents> {
+        let mut unsent = BTreeMap::new();
         for serial in self.live() {
             let contents = self.state(serial).contents;
             match last_points.get(&serial) {
@@ -122,7 +122,7 @@ impl Year {
     }
 
     /// Writes that never reached the other site have to be in a protected snapshot. The administrator looks at each, and removes it.
-    fn collect_unsent(&mut self, unsent: &SortedMap<Serial, Contents>) {
+    fn collect_unsent(&mut self, unsent: &BTreeMap<Serial, Contents>) {
         for serial in self.live() {
             // A disk that this site has removed, and that its job leaves out, has no copy here.
             if self.disks[&serial].copy_name.is_none() && !unsent.contains_key(&serial) {

@@ -47,7 +47,7 @@ fn users_are_seen_whichever_node_they_are_connected_to_and_forgotten_when_they_d
     };
     // Idle: nothing was ever written or read.
     let images: Vec<blocking::Image> = (0..3).map(open).collect();
-    let nodes: collections::SortedSet<u64> =
+    let nodes: std::collections::BTreeSet<u64> =
         users(&cluster, "i").iter().map(|user| user["node"].as_u64().unwrap()).collect();
     assert_eq!(nodes, [1, 2, 3].into());
     for control in &controls[..3] {

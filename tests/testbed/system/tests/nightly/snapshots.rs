@@ -1,9 +1,9 @@
 //! Snapshots and clones in numbers, under load and through failures.
 
-use collections::SortedSet;
 use demo::fio::{FioJob, Target};
 use drystone::OpenMode;
 use serde_json::json;
+use std::collections::BTreeSet;
 use std::process::Stdio;
 use support_os::deadline::Deadline;
 use testbed_system::clients::{Clients, verify};
@@ -175,7 +175,7 @@ fn a_platform_clones_many_at_once_and_tells_a_full_cluster_from_a_dead_one() {
     let mut cluster = TestCluster::with_image(1, 32 << 20);
     cluster.write("i", 0, &pattern(1, 32 * MIB));
     cluster.run("snap create i@s");
-    let names: SortedSet<String> = (0..64).map(|count| format!("c{count}")).collect();
+    let names: BTreeSet<String> = (0..64).map(|count| format!("c{count}")).collect();
     let start = |name: &String| {
         cluster
             .command(&["image", "clone", "i@s", name, "--label", "k=v"])
@@ -188,7 +188,7 @@ fn a_platform_clones_many_at_once_and_tells_a_full_cluster_from_a_dead_one() {
         let output = child.wait_with_output().unwrap();
         assert!(output.status.success(), "{}", said(&output));
     }
-    assert_eq!(SortedSet::from_iter(cluster.names("image ls --label k")), names);
+    assert_eq!(BTreeSet::from_iter(cluster.names("image ls --label k")), names);
 
     for threshold in ["nearfull", "backfillfull", "full"] {
         cluster.run(&format!("set {threshold} 1%"));

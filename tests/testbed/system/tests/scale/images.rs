@@ -2,9 +2,9 @@
 
 use crate::{CONFIRM_LIMIT, MB, bytes_during, prepare, report, variable};
 use admin_reports::health::ClusterStatus;
-use collections::SortedMap;
 use drystone::OpenMode;
 use placement::layers::{ImageOptions, OPTIONS, key_of};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use support_os::deadline::{Deadline, Stopwatch};
 use support_os::procfs::{cpu_time, resident_bytes};
@@ -39,8 +39,8 @@ const COMMANDS: [&str; 8] = [
 ];
 
 /// The bytes of each command, and of the dearest open. Each is the least of three tries, since nodes also talk by themselves.
-fn costs(cluster: &TestCluster, images: &[ImageId]) -> SortedMap<&'static str, f64> {
-    let mut costs = SortedMap::new();
+fn costs(cluster: &TestCluster, images: &[ImageId]) -> BTreeMap<&'static str, f64> {
+    let mut costs = BTreeMap::new();
     let mut note = |what, bytes: f64| {
         let least = costs.entry(what).or_insert(bytes);
         *least = bytes.min(*least);

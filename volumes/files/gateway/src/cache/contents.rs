@@ -1,7 +1,7 @@
 //! What is known of one version of a file, beside its attributes.
 
-use collections::SortedMap;
 use files_protocol::{Attr, Body, Entry, Error, Inode, Op};
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
 /// What a name takes beside its bytes.
@@ -14,14 +14,14 @@ const START_COOKIE: u64 = 2;
 /// A directory's entries from its start on.
 struct Listing {
     parent: Option<Attr>,
-    names: SortedMap<u64, Vec<u8>>,
+    names: BTreeMap<u64, Vec<u8>>,
     is_complete: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Contents {
     /// `None` stands for a name that is missing.
-    names: SortedMap<Vec<u8>, Option<Inode>>,
+    names: BTreeMap<Vec<u8>, Option<Inode>>,
     /// Every name that is not in `names` is missing.
     pub has_all_names: bool,
     listing: Option<Box<Listing>>,
@@ -82,7 +82,7 @@ impl Contents {
         let mut bytes =
             entries.iter().map(|entry| self.set_name(&entry.name, Some(entry.attr.handle.inode))).sum();
 
-        let empty = || Box::new(Listing { parent, names: SortedMap::new(), is_complete: false });
+        let empty = || Box::new(Listing { parent, names: BTreeMap::new(), is_complete: false });
         let listing = self.listing.get_or_insert_with(empty);
         let known_up_to = listing.names.last_key_value().map_or(START_COOKIE, |(last, _)| *last);
         if cookie > known_up_to {

@@ -1,7 +1,7 @@
 //! What the cache remembers of the files that it does not have, so that an answer which is still on its way revives none of them.
 
-use collections::SortedMap;
 use files_protocol::{Attr, Inode, Time};
+use std::collections::BTreeMap;
 
 /// Beyond this they are all dropped, and with them the grants that are on their way.
 const TOMBSTONES_MAX: usize = 4096;
@@ -20,7 +20,7 @@ pub(super) struct Tombstones {
     epoch: u64,
     /// No call that left before this epoch brings a grant.
     cleared_at: u64,
-    files: SortedMap<Inode, Tombstone>,
+    files: BTreeMap<Inode, Tombstone>,
 }
 
 impl Tombstones {

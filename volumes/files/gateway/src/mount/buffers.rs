@@ -1,10 +1,9 @@
 //! The data that a write-back mount has answered and not sent, and the errors that it has yet to report.
 
 use super::env::FileHandle;
-use collections::{SortedMap, SortedSet};
 use files_protocol::{Attr, AttrChanges, Error, Handle, IO_BYTES_MAX, LEADER_WRITE_BYTES_MAX, buffer_cost};
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use tokio::sync::Mutex;
 
@@ -104,12 +103,12 @@ pub enum Lost {
 #[derive(Default)]
 pub struct WriteBuffers {
     /// The files that have runs or attributes, also in flight.
-    files: SortedMap<Handle, Rc<FileBuffer>>,
+    files: BTreeMap<Handle, Rc<FileBuffer>>,
     bytes: usize,
     /// The errors that no `fsync` has reported. As in Linux, they also reach a program that opens the file later.
-    unreported: SortedMap<Handle, Error>,
+    unreported: BTreeMap<Handle, Error>,
     /// Those of these files that have lost writes.
-    lacking_data: SortedSet<Handle>,
+    lacking_data: BTreeSet<Handle>,
     /// An error for which there was no room. It stands for all files, until the unmount.
     overflow: Option<Error>,
 }

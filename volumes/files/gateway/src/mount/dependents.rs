@@ -6,9 +6,9 @@
 //! A job that has created a name may take that for a lock, which another host has got. So after a lost change of names, the group's next
 //! change of any kind fails.
 
-use collections::SortedMap;
 use files_protocol::{Inode, LEASE_S};
 use reactor::Mono;
+use std::collections::BTreeMap;
 
 /// A group stays misled at least this long. That is all the time for the callers that cannot be seen.
 const MISLED_MS_MIN: u64 = LEASE_S * 1000;
@@ -33,9 +33,9 @@ struct Loss {
 #[derive(Default)]
 pub struct Dependents {
     /// Each group has the number of syncs that had begun at its last change.
-    unsynced: SortedMap<ProcessGroup, u64>,
+    unsynced: BTreeMap<ProcessGroup, u64>,
     syncs: u64,
-    misled: SortedMap<ProcessGroup, Loss>,
+    misled: BTreeMap<ProcessGroup, Loss>,
 }
 
 impl Dependents {

@@ -3,9 +3,9 @@
 use super::errno::Errno;
 use super::overlay::Overlay;
 use super::shrinkage::Shrinkage;
-use collections::SortedMap;
 use files_protocol::{Attr, Handle, Time};
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::Mutex;
@@ -117,7 +117,7 @@ impl KernelInode {
 /// The inodes, by the numbers of their handles. The kernel's inode cache bounds them.
 /// The root is never looked up, and is not among them.
 #[derive(Default)]
-pub struct InodeTable(RefCell<SortedMap<u64, Rc<KernelInode>>>);
+pub struct InodeTable(RefCell<BTreeMap<u64, Rc<KernelInode>>>);
 
 impl InodeTable {
     pub fn get(&self, handle: Handle) -> Option<Rc<KernelInode>> {

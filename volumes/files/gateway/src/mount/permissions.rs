@@ -6,18 +6,18 @@
 use super::env::MountEnv;
 use super::errno::{Errno, KernelResult, errno};
 use super::request::RequestContext;
-use collections::SortedMap;
 use files_protocol::{
     ACL_BYTES_MAX, AclKind, Attr, AttrChanges, Credentials, ExtendedMode, Handle, Inode, Op, Time,
 };
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 
 /// A mode is needed only until the end of its system call, so all are dropped when there are this many.
 const RECENT_MODES_MAX: usize = 4096;
 
 /// The newest mode and `ctime` that the kernel's requests have brought, by file id.
 #[derive(Default)]
-pub struct RecentModes(RefCell<SortedMap<u64, (ExtendedMode, Time)>>);
+pub struct RecentModes(RefCell<BTreeMap<u64, (ExtendedMode, Time)>>);
 
 impl RecentModes {
     pub fn observe(&self, attr: &Attr) {

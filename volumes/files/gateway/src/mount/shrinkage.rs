@@ -11,9 +11,9 @@
 //! - Any other read past the end that may have been overtaken is refused as well. If a program waits for it, that gets `EINTR`.
 
 use super::env::{MountEnv, RunnableThread};
-use collections::SortedMap;
 use reactor::Mono;
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 
 /// A reply takes effect only when its thread runs again. So a pause lasts at least this long, and until no reader waits for a CPU.
@@ -46,7 +46,7 @@ struct Pause {
     next_poll: Mono,
     idle_polls: u32,
     /// The CPU time of each thread when it was first seen runnable.
-    first_cpu_ms: SortedMap<u32, u64>,
+    first_cpu_ms: BTreeMap<u32, u64>,
 }
 
 impl Pause {
@@ -125,7 +125,7 @@ impl Shrinkage {
     }
 
     fn begin_pause(&self, now: Mono) {
-        let pause = Pause { next_poll: now.plus_ms(PAUSE_MS), idle_polls: 0, first_cpu_ms: SortedMap::new() };
+        let pause = Pause { next_poll: now.plus_ms(PAUSE_MS), idle_polls: 0, first_cpu_ms: BTreeMap::new() };
         self.pause.replace(Some(pause));
     }
 

@@ -1,8 +1,8 @@
 //! What a mount has open and locked, and under which id.
 
 use super::env::{AccessMode, FileHandle};
-use collections::{SortedMap, SortedSet};
 use files_protocol::{ClientId, Error, Handle, Lock, LockKind, Share};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The owner of a lock: the kernel's id of a process or of an open file.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,8 +62,8 @@ pub struct OpenSummary {
 /// A file that is open here, or is being opened.
 #[derive(Default)]
 pub struct OpenFile {
-    pub opens: SortedMap<FileHandle, Open>,
-    pub lockers: SortedMap<OwnerId, LockOwnerState>,
+    pub opens: BTreeMap<FileHandle, Open>,
+    pub lockers: BTreeMap<OwnerId, LockOwnerState>,
 }
 
 impl OpenFile {
@@ -95,9 +95,9 @@ pub struct ClientState {
     /// What the mount has last joined with. Unlike its first id, no other mount has had this.
     pub verifier: u64,
     /// The kernel's limit on open files bounds these.
-    pub files: SortedMap<Handle, OpenFile>,
+    pub files: BTreeMap<Handle, OpenFile>,
     /// Those of them that the leader has not been told of: see `opens`.
-    pub unregistered: SortedSet<Handle>,
+    pub unregistered: BTreeSet<Handle>,
     /// How many evictions have cost locks or answered changes.
     pub costly_evictions: u64,
     /// A replay under the current id has been refused.

@@ -4,9 +4,9 @@
 //! that needs the directory's lock, whose holder may be waiting for another mount that is in the same state, and a revalidation in
 //! flight undoes it. So names get a short timeout, and a recall waits for its end. The mount's own cache answers in between.
 
-use collections::SortedMap;
 use files_protocol::{AclKind, Attr, ExtendedMode, Inode, Time};
 use reactor::Mono;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 const NAME_TIMEOUT_MS: u64 = 100;
@@ -36,7 +36,7 @@ fn acl_ctime(attr: &Attr) -> Option<Time> {
 #[derive(Default)]
 pub struct Timeouts {
     /// The kernel's inode cache bounds these.
-    kept: SortedMap<Inode, Kept>,
+    kept: BTreeMap<Inode, Kept>,
     streak: u64,
     last_lookup: Mono,
     backoff_until: Mono,

@@ -8,9 +8,9 @@ use super::share::OPEN4_SHARE_ACCESS_WRITE;
 use super::state::Grant;
 use super::stateid::GrantId;
 use crate::{Host, Status};
-use collections::SortedMap;
 use files_protocol::{Body, Handle, Op};
 use reactor::Mono;
+use std::collections::BTreeMap;
 
 /// A client that has freed a lost stateid, and has not opened the file again within this time, does not try to recover it.
 const RECOVERY_MS: u64 = 10_000;
@@ -18,7 +18,7 @@ const RECOVERY_MS: u64 = 10_000;
 /// The opens for writing that a client has lost at this gateway, and has neither closed nor tried to recover.
 #[derive(Default)]
 pub(super) struct LostOpens {
-    by_stateid: SortedMap<GrantId, LostOpen>,
+    by_stateid: BTreeMap<GrantId, LostOpen>,
 }
 
 struct LostOpen {

@@ -5,10 +5,9 @@ use super::state::{GrantKind, StateTable};
 use super::stateid::{GrantId, StateId};
 use super::subscription::{DelegationTask, Subscription};
 use crate::{Host, Peer, Server, rpc};
-use collections::{SortedMap, SortedSet};
 use files_protocol::Handle;
 use reactor::Mono;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use wire::ImageId;
 
@@ -29,12 +28,12 @@ pub(super) struct Recall {
 /// What a gateway knows of its delegations, beside their grants.
 #[derive(Default)]
 pub(super) struct Delegations {
-    pub(super) all: SortedSet<(ImageId, GrantId)>,
-    pub(super) subscriptions: SortedMap<ImageId, Subscription>,
-    pub(super) recalls: SortedMap<GrantId, Recall>,
+    pub(super) all: BTreeSet<(ImageId, GrantId)>,
+    pub(super) subscriptions: BTreeMap<ImageId, Subscription>,
+    pub(super) recalls: BTreeMap<GrantId, Recall>,
     pub(super) tasks: VecDeque<DelegationTask>,
     /// The clients that may have both an unsent call and a free back channel.
-    callable: SortedSet<u64>,
+    callable: BTreeSet<u64>,
     /// The recalls to repeat. A client refuses one that has overtaken the reply to its OPEN.
     refused: Vec<GrantId>,
     is_timer_running: bool,

@@ -11,10 +11,9 @@ use super::stateid::{ALL_ONES, ALL_ZEROS, GrantId, LATEST_SEQID, StateId};
 use super::subscription::DelegationTask;
 use crate::handle::HandleFormat;
 use crate::{Peer, Status, digest};
-use collections::{SortedMap, SortedSet};
 use files_protocol::{ClientId, Handle, LEASE_S, Op, Share};
 use reactor::Mono;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::discriminant;
 use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
@@ -173,15 +172,15 @@ pub(super) struct Client {
     /// The client's host has named a session or a client that is not known here, so it may have been at another gateway meanwhile.
     pub(super) may_have_moved: bool,
 
-    pub(super) leases: SortedMap<ImageId, Lease>,
-    pub(super) grants: SortedSet<GrantId>,
+    pub(super) leases: BTreeMap<ImageId, Lease>,
+    pub(super) grants: BTreeSet<GrantId>,
     /// The grants that the client has lost and not freed yet.
-    pub(super) revoked: SortedSet<GrantId>,
+    pub(super) revoked: BTreeSet<GrantId>,
     /// The same for the delegations that it has not returned in time.
-    pub(super) revoked_delegations: SortedSet<GrantId>,
+    pub(super) revoked_delegations: BTreeSet<GrantId>,
     pub(super) lost_opens: LostOpens,
     pub(super) delegation_count: usize,
-    pub(super) unsent_recalls: SortedSet<GrantId>,
+    pub(super) unsent_recalls: BTreeSet<GrantId>,
     /// The owners for which the gateway waits at a leader.
     pub(super) lock_waiters: Vec<LockWaiter>,
     /// Those that have to ask again.
@@ -209,14 +208,14 @@ impl Client {
     fn end_unused_leases(
         &mut self,
         clientid: u64,
-        grants: &SortedMap<GrantId, Grant>,
+        grants: &BTreeMap<GrantId, Grant>,
         now: Mono,
         tasks: &mut VecDeque<LeaseTask>,
     ) {
         let is_unused = |lease: &Lease| {
             now >= lease.used.plus_ms(UNUSED_MS) && Rc::strong_count(&lease.users) == 1 && !lease.needs_sweep
         };
-        let mut unused: SortedSet<ImageId> =
+        let mut unused: BTreeSet<ImageId> =
             self.leases.iter().filter(|(_, lease)| is_unused(lease)).map(|(image, _)| *image).collect();
         if unused.is_empty() {
             return;
@@ -300,13 +299,13 @@ pub(crate) struct StateTable {
     /// Counts up, for whatever needs an order or a fresh number.
     pub(super) serial: u64,
     /// The clients, by clientid.
-    pub(super) clients: SortedMap<u64, Client>,
-    pub(super) sessions: SortedMap<SessionId, Session>,
+    pub(super) clients: BTreeMap<u64, Client>,
+    pub(super) sessions: BTreeMap<SessionId, Session>,
     /// Each grant is also listed in `grants_by_file` and in its client's `grants`.
-    pub(super) grants: SortedMap<GrantId, Grant>,
-    grants_by_file: SortedSet<(Handle, GrantId)>,
+    pub(super) grants: BTreeMap<GrantId, Grant>,
+    grants_by_file: BTreeSet<(Handle, GrantId)>,
     /// The opens in flight, by their serial.
-    pub(super) pending_opens: SortedMap<u64, PendingOpen>,
+    pub(super) pending_opens: BTreeMap<u64, PendingOpen>,
     /// There is at most one task for each lease and each file that was open.
     pub(super) tasks: VecDeque<LeaseTask>,
     /// The waiters that have no task yet.
@@ -564,7 +563,7 @@ mod tests {
     /// A client with a lease, which was last heard after 29 seconds.
     fn with_client(has_open_file: bool) -> StateTable {
         let mut state = StateTable::new(1);
-        let leases = SortedMap::from([(IMAGE, Lease::default())]);
+        let leases = BTreeMap::from([(IMAGE, Lease::default())]);
         state.clients.insert(1, Client { leases, last_seen: at(29), ..Client::default() });
 
         if has_open_file {

@@ -1,7 +1,7 @@
 //! Finds an object of JSON that has a key twice. Parsers keep only the last value, so a `Deny` or a condition would vanish unnoticed.
 
-use collections::SortedSet;
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+use std::collections::BTreeSet;
 use std::fmt;
 
 /// The first key that any object in a JSON value repeats.
@@ -21,7 +21,7 @@ impl<'de> Visitor<'de> for RepeatedKey {
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
-        let mut seen = SortedSet::new();
+        let mut seen = BTreeSet::new();
         while let Some((key, Self(within))) = map.next_entry::<String, Self>()? {
             let repeated = (!seen.insert(key.clone())).then_some(key);
             self.0 = self.0.or(repeated).or(within);

@@ -8,7 +8,7 @@ use crate::disk::log::{FRAME_BYTES, FRAME_HEADER_BYTES, blocks_of, checksum};
 use crate::disk::{LOG_AT, LOG_BYTES_MAX, is_blank};
 use crate::page::word_at;
 use crate::{Device, Result};
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use wire::BLOCK_BYTES;
 
@@ -64,9 +64,9 @@ pub(super) enum AtGap {
 pub(super) struct Log {
     blocks: Blocks,
     /// The committed frames of each page, the oldest first.
-    frames: SortedMap<u32, Vec<Frame>>,
+    frames: BTreeMap<u32, Vec<Frame>>,
     /// The whole frames after the last commit, if a gap may have taken the end of theirs.
-    pub unfinished: SortedMap<u32, Frame>,
+    pub unfinished: BTreeMap<u32, Frame>,
     pub page_count: u32,
     /// The versions that lack frames lie in this range.
     pub gap: Option<Range<Version>>,

@@ -6,7 +6,7 @@ use crate::chunks::{CHUNK_PAGES, ChunkCache};
 use crate::disk::{DATABASE_AT, IN_HEADER_DATABASE_SIZE_OFFSET, is_blank};
 use crate::page::{BtreePage, Payload, Value, decode_record, word_at};
 use crate::{Device, Result};
-use collections::SortedMap;
+use std::collections::BTreeMap;
 use wire::{BLOCK_BYTES, OBJECT_BYTES};
 
 const CACHE_BYTES: usize = 64 << 20;
@@ -43,7 +43,7 @@ pub(super) struct Pager {
     /// A page of the unfinished commit has replaced a lost one.
     pub has_stand_in: bool,
     /// The cells with overflow pages that the log's pages had before its gap: the local bytes of each by its first overflow page.
-    cells_before_gap: SortedMap<u32, Vec<u8>>,
+    cells_before_gap: BTreeMap<u32, Vec<u8>>,
     /// Pages count from 1 up to this.
     pub page_count: u32,
 }
@@ -56,7 +56,7 @@ impl Pager {
             log,
             chunks: ChunkCache::new(),
             has_stand_in: false,
-            cells_before_gap: SortedMap::new(),
+            cells_before_gap: BTreeMap::new(),
         };
         pager.chunks.limit(CACHE_BYTES);
 

@@ -14,7 +14,6 @@ use admin_cluster::cluster::Cluster;
 use admin_cluster::context::{Context, ProgressEvent};
 use admin_cluster::data::transfer::TransferOptions;
 use admin_operations::present_access;
-use collections::SortedMap;
 use meta::backup::txn::copies::identity;
 use meta::backup::txn::roles::{self, ReturnedPoint};
 use meta::backup::txn::{pull, standby};
@@ -25,6 +24,7 @@ use placement::Image;
 use placement::files::is_volume;
 use placement::layers::Snapshot;
 use serde::de::IgnoredAny;
+use std::collections::BTreeMap;
 
 pub(super) struct Restorer<'a> {
     job: &'a str,
@@ -71,9 +71,9 @@ impl<'a> Restorer<'a> {
     }
 
     /// The snapshots that the destination's image has, by their identities.
-    fn arrived(&mut self, step: &Step) -> Result<SortedMap<String, Snapshot>, Error> {
+    fn arrived(&mut self, step: &Step) -> Result<BTreeMap<String, Snapshot>, Error> {
         let Some(image) = find_image(self.destination, &step.name)? else {
-            return Ok(SortedMap::new());
+            return Ok(BTreeMap::new());
         };
 
         let cluster_id = self.destination.id()?;

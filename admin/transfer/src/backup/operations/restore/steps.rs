@@ -11,7 +11,6 @@ use crate::stream::replicate::source_identity;
 use admin_cluster::Error;
 use admin_cluster::cluster::Cluster;
 use admin_operations::present_access::{self, PlannedAccess};
-use collections::{SortedMap, SortedSet};
 use meta::backup::Excerpt;
 use meta::backup::txn::accounts::DormantAccount;
 use meta::backup::txn::copies::identity;
@@ -19,6 +18,7 @@ use meta::backup::txn::user_snapshots;
 use meta::txn::some_of;
 use placement::files;
 use placement::layers::{Snapshot, UserSnapshot};
+use std::collections::{BTreeMap, BTreeSet};
 use wire::{ImageId, Layer};
 
 /// What a restore does with one image.
@@ -96,9 +96,9 @@ pub(super) struct Planner<'a> {
     destination: &'a mut Cluster,
     remote: &'a Site,
     /// The destination's images.
-    by_name: SortedMap<&'a str, &'a Entry>,
+    by_name: BTreeMap<&'a str, &'a Entry>,
     /// The snapshots from which the restored clones inherit.
-    shared: SortedSet<(ImageId, Layer)>,
+    shared: BTreeSet<(ImageId, Layer)>,
     findings: Findings,
 }
 
@@ -117,7 +117,7 @@ impl<'a> Planner<'a> {
             destination,
             remote,
             by_name: remote.live().map(|entry| (entry.name(), entry)).collect(),
-            shared: SortedSet::new(),
+            shared: BTreeSet::new(),
             findings: Findings::default(),
         }
     }
@@ -126,7 +126,7 @@ impl<'a> Planner<'a> {
     pub fn plan(
         mut self,
         found: &FoundCopies<'_>,
-        accounts: &SortedMap<String, DormantAccount>,
+        accounts: &BTreeMap<String, DormantAccount>,
     ) -> Result<(Vec<Step>, Vec<String>), Error> {
         for chosen in found.choice.all() {
             let ancestors = parents::ancestors_to_send(self.cluster, &chosen.entry.image)?;
@@ -284,7 +284,7 @@ impl<'a> Planner<'a> {
         let original = source_identity(self.remote.cluster, &there.image, &there.options);
         let theirs = self.destination.snapshots(there.id())?;
         let theirs =
-            SortedSet::from_iter(theirs.iter().map(|snapshot| identity(self.remote.cluster, snapshot)));
+            BTreeSet::from_iter(theirs.iter().map(|snapshot| identity(self.remote.cluster, snapshot)));
 
         let ancestors = parents::ancestors(self.cluster, copy.id())?;
         let mut known = own.iter().chain(ancestors.iter().map(|ancestor| &ancestor.snapshot));
@@ -331,7 +331,7 @@ impl<'a> Planner<'a> {
     ) -> Result<Vec<Snapshot>, Error> {
         let theirs = Snapshots::read(self.destination, &Vec::from_iter(there.map(Entry::id)))?;
         let theirs = there.map_or(&[][..], |there| theirs.of(there.id()));
-        let present = SortedSet::from_iter(theirs.iter().map(|it| identity(self.remote.cluster, it)));
+        let present = BTreeSet::from_iter(theirs.iter().map(|it| identity(self.remote.cluster, it)));
         let is_taken = |name: &str| theirs.iter().any(|snapshot| snapshot.name == name);
 
         let mut snapshots = Vec::new();

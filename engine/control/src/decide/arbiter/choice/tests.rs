@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 const LOSSY: LinkFault = LinkFault::Lossy { percent: 10 };
 const SILENT: LinkFault = LinkFault::Silent;
 
-type Cluster = SortedMap<NodeId, NodeTraits>;
+type Cluster = BTreeMap<NodeId, NodeTraits>;
 
 fn cluster(hosts: u64) -> Cluster {
     let node = |id| NodeTraits { host: format!("h{id}"), serves_data: true, ..NodeTraits::default() };

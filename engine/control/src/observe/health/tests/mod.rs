@@ -197,7 +197,7 @@ fn turns_at_the_reference_cluster() {
     world.kill(wire::NodeId(50));
 
     // Other processes disturb single turns, so each counts with its best time.
-    let mut best = collections::SortedMap::new();
+    let mut best = std::collections::BTreeMap::new();
     for _ in 0..10 {
         world.now = world.now.plus_ms(ASSESSMENT_REUSE_MS);
         for turn in 0.. {

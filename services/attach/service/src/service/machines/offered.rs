@@ -6,11 +6,11 @@
 use super::Selection;
 use crate::Error;
 use crate::protocol::{LAG_LIMIT, SocketError};
-use collections::{SortedMap, SortedSet};
 use drystone::{AdminTicket, Change, Client};
 use meta::txn::NAME_BYTES_MAX;
 use placement::key;
 use placement::layers::{SNAPSHOTS, key_of};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use support_os::deadline::Deadline;
@@ -36,12 +36,12 @@ struct Entry {
 struct ImageList {
     path: PathBuf,
     is_on_demand: bool,
-    images: SortedMap<String, Entry>,
+    images: BTreeMap<String, Entry>,
     failure: Option<String>,
 }
 
 impl ImageList {
-    fn read(&self) -> Result<SortedSet<String>, Error> {
+    fn read(&self) -> Result<BTreeSet<String>, Error> {
         let refused =
             |why: String| Error::refused(format!("read the images in {}", self.path.display()), why);
         let text = match support_os::paths::read_text(&self.path, LIST_BYTES_MAX) {
@@ -50,7 +50,7 @@ impl ImageList {
         };
 
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-        let names = SortedSet::from_iter(lines.map(str::to_owned));
+        let names = BTreeSet::from_iter(lines.map(str::to_owned));
         if names.len() > NAMES_MAX {
             return Err(refused(format!("it has more than {NAMES_MAX} names")));
         }
@@ -60,7 +60,7 @@ impl ImageList {
         Ok(names)
     }
 
-    fn adopt(&mut self, names: SortedSet<String>) {
+    fn adopt(&mut self, names: BTreeSet<String>) {
         self.images.retain(|name, _| names.contains(name));
         for name in names {
             self.images.entry(name).or_default();
@@ -84,7 +84,7 @@ impl ImageList {
     }
 
     /// Changes the service's own file.
-    fn edit(&mut self, change: impl FnOnce(&mut SortedSet<String>)) -> Result<(), SocketError> {
+    fn edit(&mut self, change: impl FnOnce(&mut BTreeSet<String>)) -> Result<(), SocketError> {
         let mut names = self.read().map_err(|error| SocketError::Failed(error.to_string()))?;
         change(&mut names);
         if names.len() > NAMES_MAX {
@@ -120,7 +120,7 @@ pub struct Offered {
     prefixes: Vec<String>,
     ticket: Option<AdminTicket>,
     /// The keys that exist, while there is a list.
-    present: SortedSet<String>,
+    present: BTreeSet<String>,
     /// The next changes are the first of a watch, and name all keys that exist.
     is_new_watch: bool,
 }
@@ -129,7 +129,7 @@ impl Offered {
     /// Fails if the administrator's file cannot be read. The service's own never keeps it from serving NBD.
     pub fn new(selection: Selection) -> Result<Self, Error> {
         let list =
-            |path, is_on_demand| ImageList { path, is_on_demand, images: SortedMap::new(), failure: None };
+            |path, is_on_demand| ImageList { path, is_on_demand, images: BTreeMap::new(), failure: None };
         let list = match selection {
             Selection::All => None,
             Selection::Listed(path) => {
@@ -141,7 +141,7 @@ impl Offered {
         };
 
         let mut offered =
-            Self { list, prefixes: Vec::new(), ticket: None, present: SortedSet::new(), is_new_watch: false };
+            Self { list, prefixes: Vec::new(), ticket: None, present: BTreeSet::new(), is_new_watch: false };
         offered.reload();
         Ok(offered)
     }
@@ -265,7 +265,7 @@ impl Offered {
         let Some(list) = &mut self.list else { return changes };
 
         if is_first {
-            let reported = SortedSet::from_iter(changes.iter().map(|change| key_and_item(change).0));
+            let reported = BTreeSet::from_iter(changes.iter().map(|change| key_and_item(change).0));
             let missing = self.present.iter().filter(|key| !reported.contains(key.as_str()));
             changes = missing.map(|key| Change::Delete { key: key.clone() }).chain(changes.clone()).collect();
         }

@@ -8,12 +8,12 @@ use super::{Setup, socket_of};
 use crate::protocol::{Socket, SocketError};
 use crate::record::escaped;
 use crate::{Error, own_image};
-use collections::SortedMap;
 use drystone::{AdminDone, Change, Client, Options};
 use placement::layers::Snapshot;
 use placement::{Image, ImageState, files, key};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::Pid;
+use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -60,14 +60,14 @@ pub struct Sockets {
     offered: Offered,
     /// There is none until an image is offered, so a host that does not use vhost-user pays nothing for it.
     client: Option<Client>,
-    sockets: SortedMap<String, ImageSocket>,
+    sockets: BTreeMap<String, ImageSocket>,
     orphans: Orphans,
     /// One machine at a time, also if the socket was removed and made again meanwhile. Once it has hung up, the next one waits until
     /// all of its requests have ended.
-    machines: SortedMap<String, Machine>,
-    protected: SortedMap<String, Snapshot>,
+    machines: BTreeMap<String, Machine>,
+    protected: BTreeMap<String, Snapshot>,
     /// The names of the images whose snapshots can be served.
-    names: SortedMap<String, String>,
+    names: BTreeMap<String, String>,
 }
 
 /// The image of a name that may be a snapshot's.
@@ -75,7 +75,7 @@ fn image_of(name: &str) -> &str {
     name.split_once('@').map_or(name, |(image, _)| image)
 }
 
-fn is_used(machines: &SortedMap<String, Machine>, setup: &Setup, image: &str) -> bool {
+fn is_used(machines: &BTreeMap<String, Machine>, setup: &Setup, image: &str) -> bool {
     // After a restart of the service only its token shows a machine that has yet to reconnect.
     machines.values().any(|machine| image_of(&machine.name) == image && machine.is_alive())
         || setup.tokens.has_process(image)
@@ -102,11 +102,11 @@ impl Sockets {
             dir,
             offered,
             client: None,
-            sockets: SortedMap::new(),
+            sockets: BTreeMap::new(),
             orphans,
-            machines: SortedMap::new(),
-            protected: SortedMap::new(),
-            names: SortedMap::new(),
+            machines: BTreeMap::new(),
+            protected: BTreeMap::new(),
+            names: BTreeMap::new(),
         }
     }
 
@@ -282,7 +282,7 @@ impl Sockets {
         };
 
         let mut lines =
-            SortedMap::from_iter(self.offered.requested().map(|name| (name, line(name, false, false))));
+            BTreeMap::from_iter(self.offered.requested().map(|name| (name, line(name, false, false))));
         for (key, ImageSocket { name, .. }) in &self.sockets {
             if self.offered.has(image_of(name)) {
                 lines.insert(name, line(name, true, self.machines.get(key).is_some_and(Machine::is_alive)));

@@ -6,9 +6,9 @@ use crate::cuts::CONTENTS;
 use crate::image::{BLOCK, DATABASE_AT, MIRROR_AT, SPARES_AT};
 use crate::sweep::medium::{Loss, Medium};
 use crate::sweep::runs::under_hold;
-use collections::SortedSet;
 use placement::losses::LEDGER_AT;
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use volume::{Database, Range, VolumeIdentity, claim_volume};
 
@@ -50,7 +50,7 @@ fn refusals(medium: &Medium) -> Checked<Vec<Range>> {
     let mut refused = Vec::new();
     for run in runs.chain(pages) {
         let damaged = medium.copy();
-        damaged.lose(&SortedSet::from_iter(run.clone()), Loss::Zeroes);
+        damaged.lose(&BTreeSet::from_iter(run.clone()), Loss::Zeroes);
         match state_of(&damaged) {
             Err(error) if error.is_damage() => refused.push(run),
             state => ensure!(state? == expected, "the loss of {run:?} brings back an older state"),
@@ -94,7 +94,7 @@ fn refusals_to(holder: VolumeIdentity, medium: &Medium) -> Checked<u64> {
     let mut refused = 0;
     for run in LOG_BLOCKS.flat_map(|first| [first..first + 4, first..first + 16]) {
         let damaged = medium.copy();
-        damaged.lose(&SortedSet::from_iter(run.clone()), Loss::Error);
+        damaged.lose(&BTreeSet::from_iter(run.clone()), Loss::Error);
         match Database::open_held(damaged.device(), &CONTENTS, &holder) {
             Err(error) if error.is_damage() && damaged.writes() == 0 => refused += 1,
             Err(error) => return Err(error.into()),

@@ -6,8 +6,8 @@ use crate::image::BLOCK;
 use crate::sweep::content;
 use crate::sweep::driver::{Driver, unique};
 use crate::sweep::medium::Medium;
-use collections::SortedMap;
 use s3_protocol::*;
+use std::collections::BTreeMap;
 use wire::ImageId;
 
 pub const PUBLIC_ACCESS_BLOCK: &str = "publicAccessBlock";
@@ -26,7 +26,7 @@ pub struct Version {
 
 pub struct BucketView {
     pub bucket: Bucket,
-    pub documents: SortedMap<String, String>,
+    pub documents: BTreeMap<String, String>,
     pub listing: Vec<Entry>,
     pub uploads: Vec<Entry>,
 }
@@ -35,9 +35,9 @@ pub struct BucketView {
 #[derive(Default)]
 pub struct View {
     pub keys: Vec<AccessKey>,
-    pub buckets: SortedMap<BucketId, BucketView>,
+    pub buckets: BTreeMap<BucketId, BucketView>,
     /// The versions by their numbers.
-    pub versions: SortedMap<u64, Version>,
+    pub versions: BTreeMap<u64, Version>,
 }
 
 pub fn put(name: ObjectName, extent: Extent, details: Details) -> Op {

@@ -7,8 +7,8 @@ use crate::Checked;
 use crate::sweep::Fixture;
 use crate::sweep::driver::{Driver, LATER};
 use crate::sweep::medium::Medium;
-use collections::{SortedMap, SortedSet};
 use s3_protocol::*;
+use std::collections::{BTreeMap, BTreeSet};
 use volume::repair::Options;
 
 /// The outage before `LATER` delays each retention beyond its date by more than this.
@@ -50,7 +50,7 @@ fn survivors(medium: &Medium, versions: &[&Version], date_ms: u64) -> Checked<us
     driver.pass(1)?;
     driver.advance_ms(date_ms - LATER.wall_ms());
 
-    let buckets = SortedSet::from_iter(versions.iter().map(|version| version.bucket));
+    let buckets = BTreeSet::from_iter(versions.iter().map(|version| version.bucket));
     for &bucket in &buckets {
         let settings = [BucketSetting::Owner("owner".into()), BucketSetting::Versioning(false)];
         driver.answers(settings.map(|setting| Op::SetBucket { bucket, setting }))?;
@@ -78,7 +78,7 @@ fn survivors(medium: &Medium, versions: &[&Version], date_ms: u64) -> Checked<us
 }
 
 /// An administrator's bound ends the retentions that a repair has left without an end, and no sooner than it says.
-fn judge_bound(medium: &Medium, found: &View, governed: &SortedSet<u64>) -> Checked {
+fn judge_bound(medium: &Medium, found: &View, governed: &BTreeSet<u64>) -> Checked {
     let length_ms = u64::from(RETAIN_DAYS) * DAY_MS;
     let end_ms = LATER.wall_ms() + length_ms;
     let is_indefinite = |version: &&Version| {
@@ -113,8 +113,8 @@ fn judge_bound(medium: &Medium, found: &View, governed: &SortedSet<u64>) -> Chec
 
 impl Store {
     pub(super) fn judge_retentions(&self, medium: &Medium, found: &View) -> Checked {
-        let mut by_end: SortedMap<u64, Vec<&Version>> = SortedMap::new();
-        let mut governed = SortedSet::new();
+        let mut by_end: BTreeMap<u64, Vec<&Version>> = BTreeMap::new();
+        let mut governed = BTreeSet::new();
         for (number, original) in &self.view.versions {
             if let Some((retention, seen)) = original.object.details.retention.zip(found.versions.get(number))
             {

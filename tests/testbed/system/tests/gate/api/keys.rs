@@ -125,7 +125,7 @@ fn unknown_keys_do_not_keep_a_known_one_waiting() {
         std::fs::read_to_string(thread.ok()?.path().join("comm")).ok()
     };
     assert!(threads.filter_map(name).filter(|name| name.starts_with("api-viewer")).count() <= 1 + 2 * 4);
-    let statuses = collections::SortedSet::from_iter(
+    let statuses = std::collections::BTreeSet::from_iter(
         flood.into_iter().map(|stream| testbed_system::api::Answer::read(stream).status),
     );
     assert_eq!(Vec::from_iter(statuses), [401, 429]);

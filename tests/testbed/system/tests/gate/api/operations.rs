@@ -1,8 +1,8 @@
 //! Every operation has a plan that changes nothing, a dry run that refuses what it would, and a command that does the same.
 
 use clap::Parser;
-use collections::SortedSet;
 use serde_json::{Map, Value, json};
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::process::Command;
 use testbed_system::api::{ApiRig, Client, timeless};
@@ -89,7 +89,7 @@ fn changes() -> Vec<(String, Value)> {
 
 #[test]
 fn every_operation_is_planned_and_carried_out() {
-    let stepped = SortedSet::from_iter(steps(EVERYDAY).chain(steps(OTHERS)).map(|(_, route, _)| route));
+    let stepped = BTreeSet::from_iter(steps(EVERYDAY).chain(steps(OTHERS)).map(|(_, route, _)| route));
     let left = Vec::from_iter(
         changes().into_iter().map(|(route, _)| route).filter(|route| !stepped.contains(route.as_str())),
     );

@@ -1,7 +1,7 @@
 //! The states of a vhost-user queue, and requests that only some drivers make. docs/internals/vhost-user.md has the rules.
 
-use collections::SortedSet;
 use rustix::process::Signal;
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use testbed_system::nbd::{Attached, answer, when_listening};
 use testbed_system::{TestCluster, wait_until};
@@ -150,7 +150,7 @@ impl Model {
 /// Sends random messages until each has been sent in each of this many states. A request is always waiting.
 fn walk(front: &mut Front, connection: &Connection, mut model: Model, messages: &[Message], states: usize) {
     let mut random = fastrand::Rng::with_seed(1);
-    let mut tried = SortedSet::new();
+    let mut tried = BTreeSet::new();
     let mut answers = 0;
     let mut is_unclean = false;
 

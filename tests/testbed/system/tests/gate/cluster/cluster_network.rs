@@ -1,6 +1,6 @@
 //! Nodes with a second network. Host N has the address 10.N.0.1 in it.
 
-use collections::SortedSet;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use testbed_system::hosts::{Host, isolated, run};
 use testbed_system::{pattern, use_short_leases, wait_until};
@@ -15,7 +15,7 @@ fn wait_for_peers(host: &Host, node: u64, wanted: [&str; 2]) {
     wait_until(&format!("node {node} to reach {wanted:?}"), || {
         let nodes = host.json(&format!("status --links --node {node}"));
 
-        let mut peers = SortedSet::new();
+        let mut peers = BTreeSet::new();
         for link in nodes[0]["links"].as_array().unwrap() {
             if link["outgoing"] == true && link["core"] != "control" && link["state"] != "down" {
                 let peer: SocketAddr = link["peer"].as_str().unwrap().parse().unwrap();

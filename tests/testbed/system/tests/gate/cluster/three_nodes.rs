@@ -1,8 +1,8 @@
 //! Three nodes: replication, the death of a node, its return. `make bench OF=failover` has the limits on the pauses of clients.
 
-use collections::{SortedMap, SortedSet};
 use drystone::OpenMode;
 use rustix::process::Signal;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use support_os::deadline::Stopwatch;
@@ -35,7 +35,7 @@ fn writes_survive(
         let stopper = StopAtEnd(&stop);
         disturb(cluster, &more_writes);
         drop(stopper);
-        let mut all = SortedMap::new();
+        let mut all = BTreeMap::new();
         let mut longest = Duration::ZERO;
         for writer in writers {
             let (written, slowest) = writer.join().unwrap();
@@ -66,11 +66,11 @@ fn write_at(
     seed: u64,
     stop: &AtomicBool,
     done: &AtomicU64,
-) -> (SortedMap<u64, u64>, Duration) {
+) -> (BTreeMap<u64, u64>, Duration) {
     let options = drystone::Options { io_timeout_ms: Some(WRITE_LIMIT_MS), ..Default::default() };
     let client = drystone::blocking::Cluster::connect(addresses, options).unwrap();
     let image = client.open("i", OpenMode::ReadWrite).unwrap();
-    let mut written = SortedMap::new();
+    let mut written = BTreeMap::new();
     let mut longest = Duration::ZERO;
     let mut state = seed;
     while !stop.load(Ordering::Relaxed) {
@@ -124,7 +124,7 @@ fn a_node_that_stops_cleanly_gives_up_its_primaries_and_no_write_fails() {
 }
 
 /// The slice that is primary of each PG; a PG without one is left out.
-fn primaries(admin: &mut admin_cluster::cluster::Cluster) -> SortedMap<String, SliceId> {
+fn primaries(admin: &mut admin_cluster::cluster::Cluster) -> BTreeMap<String, SliceId> {
     let records = admin.range(placement::key::PGS).unwrap();
     let primary = |json: &str| serde_json::from_str::<placement::PgRecord>(json).unwrap().primary;
     records.iter().filter_map(|item| Some((item.key.clone(), primary(&item.value)?))).collect()
@@ -134,7 +134,7 @@ fn primaries(admin: &mut admin_cluster::cluster::Cluster) -> SortedMap<String, S
 fn wait_for_other_primaries(
     admin: &mut admin_cluster::cluster::Cluster,
     pg_count: usize,
-    slices: &SortedSet<SliceId>,
+    slices: &BTreeSet<SliceId>,
 ) {
     wait_until("other primaries", || {
         let now = primaries(admin);
@@ -143,7 +143,7 @@ fn wait_for_other_primaries(
 }
 
 /// A node's slices.
-fn slices_of(admin: &mut admin_cluster::cluster::Cluster, node: NodeId) -> SortedSet<SliceId> {
+fn slices_of(admin: &mut admin_cluster::cluster::Cluster, node: NodeId) -> BTreeSet<SliceId> {
     let (node, _) = admin.get::<placement::Node>(&placement::key::node(node)).unwrap().unwrap();
     node.disks.iter().flat_map(|disk| disk.slices.iter().map(|slice| slice.id)).collect()
 }

@@ -1,8 +1,8 @@
 //! Every command that changes something has `--dry-run`, which prints a plan and changes nothing.
 
 use clap::CommandFactory;
-use collections::SortedSet;
 use serde_json::Value;
+use std::collections::BTreeSet;
 use testbed_system::TestCluster;
 use testbed_system::api::ApiRig;
 
@@ -17,7 +17,7 @@ const READS: &str = "attach show, attach socket ls, attach top, backup get, back
 const SERVICES: &str =
     "attach, bench, console, demo, disk note, fs mount, image receive, map watch, node, serve, start";
 
-fn collect_without_dry_run(parent: &clap::Command, prefix: &str, found: &mut SortedSet<String>) {
+fn collect_without_dry_run(parent: &clap::Command, prefix: &str, found: &mut BTreeSet<String>) {
     for command in parent.get_subcommands() {
         let name = format!("{prefix}{}", command.get_name());
         collect_without_dry_run(command, &format!("{name} "), found);
@@ -31,10 +31,10 @@ fn collect_without_dry_run(parent: &clap::Command, prefix: &str, found: &mut Sor
 
 #[test]
 fn every_command_that_changes_something_has_a_dry_run() {
-    let mut found = SortedSet::new();
+    let mut found = BTreeSet::new();
     collect_without_dry_run(&cli::cmd::Cli::command(), "", &mut found);
 
-    let exempt: SortedSet<_> = READS.split(", ").chain(SERVICES.split(", ")).map(str::to_owned).collect();
+    let exempt: BTreeSet<_> = READS.split(", ").chain(SERVICES.split(", ")).map(str::to_owned).collect();
     let differing = Vec::from_iter(found.symmetric_difference(&exempt));
     assert!(differing.is_empty(), "these lack --dry-run, or are exempt without need: {differing:?}");
 }

@@ -11,10 +11,10 @@ mod syscalls;
 mod write_back;
 
 use super::failover::{before_a_rebuild, rebuild};
-use collections::SortedSet;
 use rustix::fs::{CWD, FallocateFlags, FileType, FlockOperation, Mode, RenameFlags, SeekFrom, XattrFlags};
 use rustix::io::Errno;
 use rustix::process::Signal;
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
@@ -47,7 +47,7 @@ fn errno<T: std::fmt::Debug>(result: io::Result<T>) -> Errno {
     Errno::from_io_error(&result.unwrap_err()).unwrap()
 }
 
-fn names(dir: &Path) -> SortedSet<Vec<u8>> {
+fn names(dir: &Path) -> BTreeSet<Vec<u8>> {
     fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().as_bytes().to_vec()).collect()
 }
 
@@ -122,7 +122,7 @@ fn links_renames_and_special_files_are_the_same_on_both_hosts() {
 
     fs::create_dir(a.at("names")).unwrap();
     let odd =
-        SortedSet::from([vec![b'x'; 255], (1..=255).filter(|byte| *byte != b'/').collect(), b"...".to_vec()]);
+        BTreeSet::from([vec![b'x'; 255], (1..=255).filter(|byte| *byte != b'/').collect(), b"...".to_vec()]);
     odd.iter().for_each(|name| fs::write(a.at("names").join(OsStr::from_bytes(name)), name).unwrap());
     assert_eq!(names(&b.at("names")), odd);
     assert_eq!(errno(fs::write(a.at("x".repeat(256)), "")), Errno::NAMETOOLONG);
@@ -215,7 +215,7 @@ fn neighbouring_unaligned_writes_in_flight_keep_every_byte() {
 fn empty_directories_list_at_once_and_listings_keep_their_place_with_small_inode_numbers() {
     let (_rig, [a, b]) = &two_hosts(1);
     assert_eq!(shell(&a.path, 0, "ls -a").stdout, b".\n..\n");
-    let all = SortedSet::from_iter((0..160).map(|index| format!("{index:0250}")));
+    let all = BTreeSet::from_iter((0..160).map(|index| format!("{index:0250}")));
     // Sixteen writers on two hosts, in one directory. Each name is a link of one file.
     fs::create_dir(a.at("dir")).unwrap();
     fs::write(a.at("file"), "").unwrap();
@@ -415,11 +415,11 @@ fn rm_works_over_quota_and_snapshots_can_be_browsed_and_mounted() {
     fs::remove_file(b.at("dir/file")).unwrap();
     wait_until("the space", || fs::write(a.at("more"), "more").is_ok());
 
-    assert_eq!(names(&b.path), SortedSet::from([b"dir".to_vec(), b"more".to_vec()]));
-    assert_eq!(names(&b.at(".snapshots")), SortedSet::from([b"monday".to_vec()]));
+    assert_eq!(names(&b.path), BTreeSet::from([b"dir".to_vec(), b"more".to_vec()]));
+    assert_eq!(names(&b.at(".snapshots")), BTreeSet::from([b"monday".to_vec()]));
     let monday = Mounted::new(&rig.cluster, "home@monday", "monday", &[]);
     for root in [&monday.path, &b.at(".snapshots/monday")] {
-        assert_eq!(names(root), SortedSet::from([b"dir".to_vec()]));
+        assert_eq!(names(root), BTreeSet::from([b"dir".to_vec()]));
         assert!(fs::read(root.join("dir/file")).unwrap() == bytes);
         assert!(takes(&File::open(root.join("dir/file")).unwrap(), libc::F_RDLCK, 0, 0));
         assert_eq!(errno(fs::write(root.join("dir/file"), "")), Errno::ROFS);

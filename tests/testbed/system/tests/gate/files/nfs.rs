@@ -8,7 +8,7 @@ mod locks;
 mod unstable;
 mod v4_2;
 
-use collections::SortedSet;
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::net::{Shutdown, SocketAddr};
 use std::process::Command;
@@ -96,7 +96,7 @@ fn listings_keep_hard_links_and_go_on_during_deletes_with_small_inodes_and_cooki
     for name in 1..40 {
         client.run(&v3::on(LINK, &file, |out| out.bytes(&root).bytes(name.to_string().as_bytes()))).unwrap();
     }
-    let (mut seen, mut cookie, mut is_end) = (SortedSet::new(), 2, false);
+    let (mut seen, mut cookie, mut is_end) = (BTreeSet::new(), 2, false);
     while !is_end {
         let entries;
         (entries, is_end) = v3::listed(client.ask(&v3::list(&root, cookie, 1024)).unwrap()).unwrap();

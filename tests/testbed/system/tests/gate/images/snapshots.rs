@@ -182,7 +182,7 @@ fn a_schedule_keeps_its_newest_snapshots() {
         cluster.data("snap schedule i"),
         json!([{"period_s": 1, "keep": 1}, {"period_s": 604_800, "keep": 1}])
     );
-    let mut seen = collections::SortedSet::new();
+    let mut seen = std::collections::BTreeSet::new();
     wait_until("the weekly snapshot, and another one to be replaced", || {
         let now = cluster.names("snap ls i");
         seen.extend(now.clone());

@@ -1,7 +1,7 @@
 //! What Prometheus is told, and what it makes of it.
 
-use collections::SortedSet;
 use rustix::process::Signal;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -103,7 +103,7 @@ fn every_metric_that_alerts_and_the_dashboard_ask_for_is_on_a_page() {
     let files = ["alerts.yml", "../grafana/drystone.json"];
     let text = files.map(|file| std::fs::read_to_string(rules().join(file)).unwrap()).join("\n");
     let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    let mut wanted: SortedSet<&str> = text
+    let mut wanted: BTreeSet<&str> = text
         .split(|c| !is_name(c))
         .filter(|w| w.starts_with("drystone_"))
         .map(|w| w.trim_end_matches("_bucket"))

@@ -1,10 +1,10 @@
 //! Statistics against a recount. What a cluster says of its objects is kept by adding and subtracting; here the disks are
 //! read and counted instead, after everything that could have confused the sums.
 
-use collections::SortedMap;
 use drystone::OpenMode;
 use placement::{NodeStats, key};
 use serde_json::Value;
+use std::collections::BTreeMap;
 use testbed_system::{TestCluster, pattern, use_short_leases, wait_until};
 
 const OBJECT_BYTES: u64 = 128 << 10;
@@ -13,7 +13,7 @@ const IMAGE_BYTES: u64 = 32 << 20;
 const CLOSING_BYTES: u64 = 1 << 20;
 
 /// Per slice: objects, and bytes in use.
-type Counts = SortedMap<String, (u64, u64)>;
+type Counts = BTreeMap<String, (u64, u64)>;
 
 fn reported(cluster: &TestCluster) -> Counts {
     let stats: Vec<NodeStats> = cluster.admin().list(key::STATS).unwrap();
@@ -46,7 +46,7 @@ fn image(cluster: &TestCluster, name: &str, objects: u64) {
 /// Whether each slice reports the objects of the PGs that it has now. A node's total can be right while its report is old.
 fn is_up_to_date(cluster: &TestCluster) -> bool {
     let state = admin_cluster::state::ClusterState::read(&mut cluster.admin()).unwrap();
-    let mut due: SortedMap<String, u64> = SortedMap::new();
+    let mut due: BTreeMap<String, u64> = BTreeMap::new();
     for (pg, record) in state.pg_records() {
         let objects = state.reports.pg(pg, record).map_or(0, |stat| stat.objects);
         record.target.iter().for_each(|slice| *due.entry(slice.to_string()).or_default() += objects);

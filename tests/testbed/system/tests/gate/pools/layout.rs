@@ -1,7 +1,7 @@
 //! Racks, classes, weights and numbers of PGs, as an administrator types and sees them.
 
-use collections::SortedSet;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use testbed_system::hosts::{Host, assert_says, isolated};
 use testbed_system::restoring::{confirm, lose_metadata, revive, wait_for_catalogues};
 use testbed_system::{TestCluster, pattern, use_one_disk, use_short_leases, wait_until};
@@ -35,7 +35,7 @@ fn column(cluster: &TestCluster, line: &str, key: &str) -> Vec<Value> {
 }
 
 /// The disks that a pool lies on, or is moved from or to.
-fn disks_under(cluster: &TestCluster, pool: &str) -> SortedSet<String> {
+fn disks_under(cluster: &TestCluster, pool: &str) -> BTreeSet<String> {
     let state = admin_cluster::state::ClusterState::read(&mut cluster.admin()).unwrap();
     let (all, pool) =
         (state.view.topology(), state.view.pools().values().find(|own| own.name == pool).unwrap());
@@ -129,7 +129,7 @@ fn pools_follow_classes_and_weights_and_a_disk_is_drained() {
     wait_until("the disks' classes", || column(&cluster, "disk ls", "class") == ["ssd"; 6]);
     let disks: Vec<String> =
         column(&cluster, "disk ls", "disk").iter().map(|id| id.as_str().unwrap().into()).collect();
-    let [fast, slow] = [0, 1].map(|first| SortedSet::from_iter(disks.iter().skip(first).step_by(2).cloned()));
+    let [fast, slow] = [0, 1].map(|first| BTreeSet::from_iter(disks.iter().skip(first).step_by(2).cloned()));
     let (all, one) = (disks.join(" "), &disks[1]);
 
     // The kernel has taken all SSDs for hard disks, and a pool lies on them.

@@ -7,8 +7,8 @@ mod mount;
 #[path = "../../nightly/limits/steps.rs"]
 mod steps;
 
-use collections::SortedSet;
 use serde_json::Value;
+use std::collections::BTreeSet;
 use steps::{Mark, table};
 
 /// These begin and end a mount. The steps run in one that is made and ended at the limit.
@@ -16,8 +16,8 @@ const OF_MOUNTING: [&str; 2] = ["init", "destroy"];
 
 #[track_caller]
 fn assert_same<'a>(marked: impl IntoIterator<Item = &'a str>, listed: impl IntoIterator<Item = &'a str>) {
-    let marked = SortedSet::from_iter(marked);
-    let listed = SortedSet::from_iter(listed);
+    let marked = BTreeSet::from_iter(marked);
+    let listed = BTreeSet::from_iter(listed);
 
     let unmarked = Vec::from_iter(listed.difference(&marked));
     let unknown = Vec::from_iter(marked.difference(&listed));

@@ -1,8 +1,8 @@
 //! Rails on hosts of several cores.
 
-use collections::{SortedMap, SortedSet};
 use drystone::OpenMode;
 use drystone::blocking::Cluster;
+use std::collections::{BTreeMap, BTreeSet};
 use testbed_system::hosts::{Host, assert_says, isolated};
 use testbed_system::{pattern, wait_until};
 
@@ -29,14 +29,14 @@ fn two_hosts() -> [Host; 2] {
 fn partners(host: &Host) -> usize {
     let mut cluster =
         admin_cluster::cluster::Cluster::at(&[format!("{}:7700", host.address).parse().unwrap()]).unwrap();
-    let mut peers: SortedMap<_, SortedSet<_>> = SortedMap::new();
+    let mut peers: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     for node in admin_reports::links::read(&mut cluster, None).unwrap() {
         let rows = node.links.into_iter().map(|link| link.row);
         for row in rows.filter(|row| row.outgoing && row.core != "control" && row.state != "down") {
             peers.entry((node.node, row.core)).or_default().insert(row.peer);
         }
     }
-    peers.values().map(SortedSet::len).max().unwrap_or(0)
+    peers.values().map(BTreeSet::len).max().unwrap_or(0)
 }
 
 #[test]

@@ -1,11 +1,11 @@
 //! The disks' journals have all of the metadata, also where it has outgrown their catalogues.
 
-use collections::SortedSet;
 use engine_store::SliceSuper;
 use engine_store::superblock::FIRST_SLICE_BYTES;
 use node::metadata_backup::{Backup, FoundJournal, read_catalogue, read_disk};
 use placement::key;
 use placement::layers::{ImageOptions, LAYERS, OPTIONS, SNAPSHOTS, key_of};
+use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use testbed_system::restoring::*;
@@ -28,7 +28,7 @@ fn outgrow_catalogues(cluster: &TestCluster) -> Vec<ImageId> {
     images
 }
 
-fn records(cluster: &TestCluster) -> SortedSet<(String, String)> {
+fn records(cluster: &TestCluster) -> BTreeSet<(String, String)> {
     let backup = Backup::decode(&cluster.ok(&["meta", "backup", "-"])).unwrap();
     let is_record =
         |name: &str| [key::IMAGES, LAYERS, SNAPSHOTS, OPTIONS].iter().any(|table| name.starts_with(table));

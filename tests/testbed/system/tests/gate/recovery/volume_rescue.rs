@@ -2,9 +2,9 @@
 
 #![allow(clippy::disallowed_methods, reason = "these tests are about files")]
 
-use collections::SortedMap;
 use rustix::fs::{CWD, FileType, Mode, XattrFlags};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::os::unix::ffi::OsStrExt;
@@ -71,8 +71,8 @@ impl Rescued {
 }
 
 /// All that a rescue has to keep of the files in a directory.
-fn describe(dir: &Path) -> SortedMap<PathBuf, String> {
-    let mut all = SortedMap::new();
+fn describe(dir: &Path) -> BTreeMap<PathBuf, String> {
+    let mut all = BTreeMap::new();
     for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
         let stat = entry.metadata().unwrap();
         let contents = stat.is_file().then(|| wire::block_crc(&fs::read(entry.path()).unwrap()));

@@ -3,16 +3,16 @@
 //! `make surface` adds what is new. A line is taken out only by hand, with an upgrade step in the manual.
 
 use clap::CommandFactory;
-use collections::SortedSet;
 use node::config::{ClusterSection, NodeSection};
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use testbed_system::nbd::{Attached, Raw};
 use testbed_system::s3::rig::S3Rig;
 use testbed_system::{TestCluster, said, wait_until};
 
-type Lines = SortedSet<String>;
+type Lines = BTreeSet<String>;
 
 fn path() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../cli/tests/released/surface.txt")

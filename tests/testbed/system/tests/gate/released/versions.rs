@@ -2,8 +2,8 @@
 //!
 //! `cli/tests/released/formats/` lists what each release knows. A list is written when its release begins, and never gains a line.
 
-use collections::SortedSet;
 use placement::{Feature, Release};
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -30,7 +30,7 @@ fn list_of(Release(major, minor): Release) -> PathBuf {
     root().join(format!("cli/tests/released/formats/{major}.{minor}.0.txt"))
 }
 
-fn listed(release: Release) -> SortedSet<String> {
+fn listed(release: Release) -> BTreeSet<String> {
     fs::read_to_string(list_of(release)).unwrap_or_default().lines().map(str::to_owned).collect()
 }
 
@@ -45,7 +45,7 @@ fn numbered_constant(line: &str) -> Option<String> {
 }
 
 /// The source is searched, so that a constant counts without anybody having to register it.
-fn collect_constants(dir: &Path, found: &mut SortedSet<String>) {
+fn collect_constants(dir: &Path, found: &mut BTreeSet<String>) {
     for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
         let path = entry.path();
         let name = path.strip_prefix(root()).unwrap().to_string_lossy();
@@ -71,7 +71,7 @@ fn line_of(feature: &Feature) -> String {
 
 #[test]
 fn a_new_format_or_feature_has_a_higher_version() {
-    let mut known: SortedSet<String> = Feature::ALL.iter().map(line_of).collect();
+    let mut known: BTreeSet<String> = Feature::ALL.iter().map(line_of).collect();
     known.insert(format!("volumes/files FORMAT {}", files::FORMAT));
     known.insert(format!("volumes/s3 FORMAT {}", s3::FORMAT));
     collect_constants(root(), &mut known);

@@ -1,7 +1,7 @@
 //! Copies that share the data of their source.
 
-use collections::SortedSet;
 use s3_protocol::{Op, Part, PartsFrom};
+use std::collections::BTreeSet;
 use testbed_system::s3::http_client::*;
 use testbed_system::s3::rig::{S3Rig, begin};
 use testbed_system::{pattern, wait_until};
@@ -9,7 +9,7 @@ use testbed_system::{pattern, wait_until};
 const PART: usize = 5 << 20;
 
 /// The blocks of the volume that hold an object.
-fn blocks_of(rig: &S3Rig, key: &str) -> SortedSet<u64> {
+fn blocks_of(rig: &S3Rig, key: &str) -> BTreeSet<u64> {
     let client = rig.client();
     let object = client.block_on(async |store| begin(&store, "box", key).await).unwrap().object.unwrap();
     let extents: Vec<Part> = match object.entry.upload {

@@ -177,7 +177,7 @@ fn xml_that_is_huge_deep_or_has_entities_is_refused_and_all_of_it_together_is_bo
         let _ = std::io::Write::write_all(connection.0.get_mut(), &large.body[3 << 20..]);
     }
     let codes = held.iter_mut().map(|connection| connection.response().code());
-    assert_eq!(Vec::from_iter(collections::SortedSet::from_iter(codes)), ["200", "SlowDown"]);
+    assert_eq!(Vec::from_iter(std::collections::BTreeSet::from_iter(codes)), ["200", "SlowDown"]);
     large.ok();
 }
 

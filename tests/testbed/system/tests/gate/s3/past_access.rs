@@ -1,8 +1,8 @@
 //! Access is not a part of a store's past: what was revoked stays revoked.
 
-use collections::SortedMap;
 use fastrand::Rng;
 use s3_protocol::{AccessKey, Op};
+use std::collections::BTreeMap;
 use testbed_system::chance::is_night;
 use testbed_system::hosts::assert_says;
 use testbed_system::s3::http_client::{S3, start};
@@ -40,7 +40,7 @@ const RETURNS: [Step; 5] = [Step::RollBack, Step::RestoreOver, Step::Clone, Step
 #[derive(Clone, Default, Debug)]
 struct Model {
     /// The secret of each ID.
-    keys: SortedMap<String, String>,
+    keys: BTreeMap<String, String>,
     /// Tells the buckets apart that have had the name `box`.
     bucket: u32,
     /// A policy makes `box/k` public.

@@ -1,10 +1,10 @@
 //! Many clients of one key, for the tests of its shares.
 
 use super::tenants::Tenants;
-use collections::SortedMap;
 use reactor::backend::{CoreOptions, ForeignCore};
 use reactor::session::{Identity, Link, Refusal};
 use reactor::{ConnId, Env, Event, Service, frames};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 use support_os::deadline::Deadline;
@@ -15,7 +15,7 @@ use wire::control::{ControlMsg, MetaReply, MetaRequest, Role};
 /// Many sessions of one key on one thread.
 #[derive(Default)]
 pub struct Sessions {
-    pub links: SortedMap<ConnId, (Link, Identity<'static>)>,
+    pub links: BTreeMap<ConnId, (Link, Identity<'static>)>,
     greetings: Vec<Result<(), Refusal>>,
     pub replies: Vec<MetaReply>,
     /// For each subscription, whether it was answered or its connection closed.

@@ -3,7 +3,6 @@
 use super::crowd::Crowd;
 use super::tenants::Tenants;
 use admin_cluster::{Failure, Kind};
-use collections::SortedMap;
 use drystone::OpenMode;
 use engine_control::restored::{Backup, spares};
 use meta::txn::edit::Edit;
@@ -15,6 +14,7 @@ use placement::quotas::NodeUsage;
 use placement::trouble::Job;
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use testbed_system::hosts::assert_says;
 use testbed_system::{pattern, use_short_leases, wait_until};
 use wire::control::{Change, MetaReply, MetaRequest};
@@ -104,7 +104,7 @@ fn one_key_cannot_use_up_the_leaders_or_the_voters_memory() {
 fn one_keys_schedules_and_jobs_leave_turns_to_others() {
     let tenants = Tenants::single();
     let mut root = tenants.admin("root");
-    let mut jobs = SortedMap::new();
+    let mut jobs = BTreeMap::new();
     for name in (0..100).map(|number| format!("anna-{number}")).chain(["bob".to_owned()]) {
         let image = root.create_image(&name, "p", 1 << 20).unwrap().id;
         root.edit::<Value>(Edit::Schedule { image, periods: vec![(1, 1)], at_s: None, off: false }).unwrap();

@@ -2,8 +2,8 @@
 
 use super::steps::{Mark, Step};
 use admin_cluster::operation::{Definition, Flow, RequiredRole};
-use collections::SortedMap;
 use serde_json::Value;
+use std::collections::BTreeMap;
 use testbed_system::api::Client;
 use testbed_system::pattern;
 use testbed_system::s3::http_client::S3;
@@ -32,7 +32,7 @@ fn body_of(text: &str) -> Vec<u8> {
     }
 }
 
-fn substitute(text: &str, variables: &SortedMap<&str, String>) -> String {
+fn substitute(text: &str, variables: &BTreeMap<&str, String>) -> String {
     variables.iter().fold(text.to_owned(), |text, (name, value)| text.replace(name, value))
 }
 
@@ -45,7 +45,7 @@ pub struct ApiCaller {
     pub admin: Client,
     pub tenant: Client,
     pub is_metadata_full: bool,
-    pub variables: SortedMap<&'static str, String>,
+    pub variables: BTreeMap<&'static str, String>,
 }
 
 impl ApiCaller {
@@ -102,7 +102,7 @@ impl ApiCaller {
 pub struct S3Caller {
     pub s3: S3,
     /// For each object's path.
-    pub variables: SortedMap<String, SortedMap<&'static str, String>>,
+    pub variables: BTreeMap<String, BTreeMap<&'static str, String>>,
 }
 
 impl S3Caller {

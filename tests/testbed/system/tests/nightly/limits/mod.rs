@@ -8,8 +8,8 @@ mod stage;
 mod steps;
 
 use callers::{ApiCaller, Outcome, S3Caller};
-use collections::SortedMap;
 use stage::{Limit, Stage};
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
@@ -70,7 +70,7 @@ impl Run {
 fn run_at(limit: Limit) {
     let stage = Stage::start();
     let elsewhere = small_cluster();
-    let variables = SortedMap::from([
+    let variables = BTreeMap::from([
         ("$KEY", stage.admin.key.clone()),
         ("$DISK", stage.admin.listed("disks", "disk").remove(2)),
         ("$ELSEWHERE", elsewhere.fleet.cluster_flag()),
@@ -81,7 +81,7 @@ fn run_at(limit: Limit) {
         is_metadata_full: limit == Limit::Metadata,
         variables,
     };
-    let s3 = S3Caller { s3: stage.s3.clone(), variables: SortedMap::new() };
+    let s3 = S3Caller { s3: stage.s3.clone(), variables: BTreeMap::new() };
     let mut run = Run { limit, api, s3, refusals: 0, faults: Vec::new() };
 
     let mount = stage.mount();

@@ -5,10 +5,10 @@
 
 mod generator;
 
-use collections::SortedMap;
 use generator::{DIRECTORIES, Generator, Statement, USER};
 use s3_protocol::AccessKey;
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -97,7 +97,7 @@ struct Server {
     owner: S3,
     user: S3,
     /// The ids of each directory's old and current version.
-    versions: SortedMap<&'static str, [String; 2]>,
+    versions: BTreeMap<&'static str, [String; 2]>,
 }
 
 impl Server {
@@ -107,7 +107,7 @@ impl Server {
         let versioning = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
         owner.put("/box?versioning").body(versioning).ok();
 
-        let mut versions = SortedMap::new();
+        let mut versions = BTreeMap::new();
         for directory in DIRECTORIES {
             let put = owner
                 .put(&format!("/box/{}/read", escape(directory, "")))
@@ -293,7 +293,7 @@ fn policies_allow_nothing_that_minio_denies_and_deny_more_only_where_the_manual_
     let seed = setting("POLICY_SEED").unwrap_or_else(|| support_os::random_u128().unwrap() as u64);
     let rounds = setting("POLICY_ROUNDS").unwrap_or(ROUNDS);
     let mut generator = Generator::new(seed);
-    let mut counts = SortedMap::<&str, u64>::new();
+    let mut counts = BTreeMap::<&str, u64>::new();
     let mut unexplained = Vec::new();
 
     for round in 0..rounds {

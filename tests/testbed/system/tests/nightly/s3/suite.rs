@@ -1,6 +1,6 @@
 //! ceph/s3-tests. `S3_TESTS` names a checkout of its commit 8f0ae7b, and `pytest` in the `PATH` has its requirements.
 
-use collections::SortedSet;
+use std::collections::BTreeSet;
 use std::process::Command;
 use testbed_system::s3::http_client::small_cluster;
 use testbed_system::s3::rig::S3Rig;
@@ -27,7 +27,7 @@ const SELECTIONS: [Selection; 2] = [
 ];
 
 /// The names of the tests that pytest has reported with one of these outcomes.
-fn tests_with(report: &str, outcomes: &[&str]) -> SortedSet<String> {
+fn tests_with(report: &str, outcomes: &[&str]) -> BTreeSet<String> {
     let lines = report.lines().filter(|line| outcomes.iter().any(|outcome| line.starts_with(outcome)));
     lines.filter_map(|line| line.split_once("::test_")?.1.split(' ').next()).map(str::to_owned).collect()
 }
@@ -53,7 +53,7 @@ fn the_suite_of_ceph_fails_only_where_it_is_known_to() {
     }
     std::fs::write(&file, conf).unwrap();
 
-    let mut failed = SortedSet::new();
+    let mut failed = BTreeSet::new();
     let mut reports = String::new();
     for selection in SELECTIONS {
         let mut pytest = Command::new("pytest");
@@ -70,7 +70,7 @@ fn the_suite_of_ceph_fails_only_where_it_is_known_to() {
     }
 
     let expected = EXPECTED.lines().filter(|line| line.starts_with(' ')).flat_map(str::split_whitespace);
-    let expected: SortedSet<_> = expected.map(str::to_owned).collect();
+    let expected: BTreeSet<_> = expected.map(str::to_owned).collect();
     let surprises: Vec<_> = failed.symmetric_difference(&expected).collect();
     assert!(surprises.is_empty(), "{reports}\nnot as expected: {surprises:?}");
     rig.cluster.ok(&["s3", "check", "main"]);

@@ -1,12 +1,11 @@
 //! ACLs with older formats, lost pages, repair and rescue. The volume is in memory, so that each page can be lost in turn.
 
 use super::denying;
-use collections::SortedMap;
 use files::{EXTRACTOR, Leader, Request};
 use files_protocol::*;
 use reactor::Mono;
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use volume::extract::{Claim, Content, ExtractError, Metadata, Sink};
 use volume::{Completion, Contents, Database, Device, Fault, Io, Now, ReplyTo, VolumeIdentity};
@@ -17,7 +16,7 @@ const ROOT: Handle = Handle { image: ImageId(0), snapshot: None, inode: Inode::R
 
 /// Whole blocks by their addresses. An empty one is lost.
 #[derive(Clone, Default)]
-struct Image(Rc<RefCell<SortedMap<u64, Rc<[u8]>>>>);
+struct Image(Rc<RefCell<BTreeMap<u64, Rc<[u8]>>>>);
 
 impl Image {
     fn device(&self) -> Box<dyn Device> {
