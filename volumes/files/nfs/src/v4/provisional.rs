@@ -12,6 +12,7 @@ use crate::wakers::unless;
 use crate::{Host, Server, Status};
 use files_protocol::{Body, Credentials, Error, Files, Handle, Op};
 use std::collections::VecDeque;
+use std::collections::btree_map::Entry;
 use wire::ImageId;
 
 /// How long a reclaim waits for a leader, in milliseconds. A takeover is shorter.
@@ -84,10 +85,8 @@ impl<'a, H: Host> Compound<'a, H> {
         let state = &mut *self.state();
         let serial = state.next_serial();
         let client = state.clients.get_mut(&clientid).ok_or(Status::BADSESSION)?;
-        if !client.leases.contains_key(&file.image) {
-            client
-                .leases
-                .insert(file.image, Lease { serial, unconfirmed: Some(VecDeque::new()), ..Lease::default() });
+        if let Entry::Vacant(entry) = client.leases.entry(file.image) {
+            entry.insert(Lease { serial, unconfirmed: Some(VecDeque::new()), ..Lease::default() });
             state.tasks.push_back(client.task(clientid, file.image, LeaseAction::Confirm));
         }
 

@@ -288,7 +288,7 @@ impl Sockets {
                 lines.insert(name, line(name, true, self.machines.get(key).is_some_and(Machine::is_alive)));
             }
         }
-        lines.into_iter().map(|(_, line)| line).collect()
+        lines.into_values().collect()
     }
 
     /// See [`crate::control::add`], which repeats the request until the socket listens.
