@@ -84,7 +84,8 @@ pub(crate) fn shares(topology: &Topology, rule: &Rule) -> Vec<Share> {
     }
     let cap = u128::from(rule.pg_count) * u128::from(UNIT);
     let group_cap = cap * u128::from(rule.spread.most(kind).unwrap_or(rule.copies));
-    let (mut domain_shares, mut left) = (BTreeMap::new(), cap * u128::from(rule.copies));
+    let mut domain_shares = BTreeMap::new();
+    let mut left = cap * u128::from(rule.copies);
     loop {
         let open = groups.values().flatten().map(|(&domain, &bytes)| (domain, bytes)).collect();
         let mut filled = fill(&open, left, cap);

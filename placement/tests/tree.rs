@@ -58,7 +58,8 @@ fn a_gap_goes_only_when_each_pg_has_reported_it_once() {
 }
 
 fn run(steps: &[(u8, u32)]) {
-    let (mut tree, mut stored) = (Tree::default(), BTreeMap::<Layer, Blocks>::new());
+    let mut tree = Tree::default();
+    let mut stored = BTreeMap::<Layer, Blocks>::new();
     // The head comes first.
     let mut views = vec![(Lineage::default(), Blocks::new())];
     tree.insert(Lineage::default());

@@ -344,7 +344,8 @@ fn a_peer_that_answers_garbage_is_cut_off_and_the_others_go_on() {
     c.decide(0, &[0, 1], &[0, 1]);
     c.world.borrow_mut().listeners.insert(addr(2), CLIENT);
     c.decide(0, &[0, 1, 2], &[0, 1]);
-    let (mut welcomed, mut seed) = (std::collections::BTreeSet::new(), 1);
+    let mut welcomed = std::collections::BTreeSet::new();
+    let mut seed = 1;
     for _ in 0..2000 {
         c.pass(1);
         answer_garbage(&mut c, &mut welcomed, &mut seed);

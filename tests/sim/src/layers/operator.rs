@@ -170,7 +170,8 @@ impl Operator {
             }
             let span = Span { start: model.known.1, end: None, revision: item.mod_revision, at };
             let (bytes, doomed, name) = (record.size_bytes(), record.period_s.is_some(), record.name);
-            let (cells, listed) = (BTreeMap::new(), true);
+            let cells = BTreeMap::new();
+            let listed = true;
             model.snaps.insert(id, Snap { name, bytes, span, cells, listed, doomed, is_source: false });
             if doomed {
                 model.count("scheduled snapshot");

@@ -48,7 +48,9 @@ pub(super) fn spaces(
     history: &History,
     stacks: &Stacks,
 ) -> Result<BTreeMap<ImageId, Space>, String> {
-    let (needed, writes, mut spaces) = (model.needed(), Writes::of(history), BTreeMap::new());
+    let needed = model.needed();
+    let writes = Writes::of(history);
+    let mut spaces = BTreeMap::new();
     for (&id, volume) in &model.images {
         let views: Views = needed.iter().filter(|(image, _)| *image == id).map(|(_, view)| *view).collect();
         // For each block, the readers of each of its stored versions.
@@ -92,7 +94,8 @@ pub(super) fn spaces(
 
 /// Each block of data in a stack with the views that read it, or what compaction has left undone.
 fn readers(volume: &Volume, views: &Views, stack: &[Level]) -> Result<Vec<(u64, Views)>, &'static str> {
-    let (mut found, mut audiences) = (Vec::new(), BTreeSet::new());
+    let mut found = Vec::new();
+    let mut audiences = BTreeSet::new();
     for (at, level) in stack.iter().enumerate() {
         let audience: Views = views.iter().copied().filter(|view| volume.sees(*view, level.layer)).collect();
         if audience.is_empty() {

@@ -67,7 +67,8 @@ impl Regions {
             // Few writes, so that none hides that another one is gone.
             (mix.voters_ppm, mix.put_ppm) = (0, mix.put_ppm.max(300_000));
         }
-        let (left, copies) = (VecDeque::new(), BTreeMap::new());
+        let left = VecDeque::new();
+        let copies = BTreeMap::new();
         Some(Self { rng, left, copies, verbose, counts: BTreeMap::new() })
     }
 

@@ -286,7 +286,8 @@ impl FaultyDisk {
         let made = OpenOptions::new().read(true).write(true).create_new(true).open(backing);
         let file = made.and_then(|file| file.set_len(bytes).map(|()| file));
         let file = file.map_err(ChaosError::io(format!("make {}", backing.display())))?;
-        let (bad, written) = (BTreeSet::new(), BTreeSet::new());
+        let bad = BTreeSet::new();
+        let written = BTreeSet::new();
         let state = Mutex::new(State { fault: Fault::None, bad, written, held: Vec::new(), failed: 0 });
         let shared = Arc::new(Shared { state, changed: Condvar::new(), backing: file });
         let (slowly, jobs) = channel();
