@@ -129,19 +129,23 @@ impl RawExport<'_, '_> {
 
         // The last block is always read, and after all scans. That fails if the image was removed, rolled back or made smaller
         // meanwhile, so that nothing passes for a hole that has gone in such a way.
-        let last_block_at = size_bytes.saturating_sub(BLOCK_BYTES as u64);
-        let listed_end = if size_bytes > UNSCANNED_BYTES_MAX { last_block_at } else { 0 };
-        self.copy_data_below(listed_end)?;
-        self.copy(chunks(listed_end..last_block_at))?;
+        let last_byte = size_bytes.saturating_sub(1);
+        let is_listed = size_bytes > UNSCANNED_BYTES_MAX;
+        let tail_bytes = if is_listed { BLOCK_BYTES as u64 } else { CHUNK_BYTES };
+        let tail_at = last_byte - last_byte % tail_bytes;
+        if is_listed {
+            self.copy_data_below(tail_at)?;
+        } else {
+            self.copy(chunks(0..tail_at))?;
+        }
 
-        // It is held back, so that a torn export never has its full length.
-        let mut last_block = Vec::new();
-        self.pipeline.read_in_order(chunks(last_block_at..size_bytes), self.on_lost, |_, bytes| {
-            last_block.write_all(bytes)
-        })?;
+        // The tail is held back, so that a torn export never has its full length.
+        let mut tail = Vec::new();
+        self.pipeline
+            .read_in_order(chunks(tail_at..size_bytes), self.on_lost, |_, bytes| tail.write_all(bytes))?;
         self.source.check_one_instant(self.pipeline.cluster)?;
 
-        let written = self.writer.write(last_block_at, &last_block);
+        let written = self.writer.write(tail_at, &tail);
         self.pipeline.pace.stop.check()?;
         written.map_err(write_failed)?;
         self.writer.finish().map_err(write_failed)
