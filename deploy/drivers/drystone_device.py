@@ -102,7 +102,7 @@ def check_resize(cluster: Cluster, image: str) -> None:
         return
 
     reason = f"{device['path']} is a ublk device, which this kernel cannot resize"
-    remedy = "DRYSTONE_MAP_DRIVER=auto in /etc/drystone/attach.env avoids that for later devices"
+    remedy = "Without DRYSTONE_MAP_DRIVER=ublk in /etc/drystone/attach.env, later devices can grow"
     if not device["on_demand"]:
         raise DrystoneError(Kind.IN_USE, f"{reason}: unmap it first. {remedy}")
     if (device := find(cluster, image, users=True)) and device["used"]:

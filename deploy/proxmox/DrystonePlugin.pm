@@ -369,7 +369,7 @@ my sub check_resize ($cluster, $scfg, $image, $running) {
     return fail(
         $running ? 'invalid' : 'in_use',
         "this kernel cannot resize the ublk device $device->{path} while it is in use: shut the guest down first."
-            . ' DRYSTONE_MAP_DRIVER=auto in /etc/drystone/attach.env avoids such devices',
+            . ' Without DRYSTONE_MAP_DRIVER=ublk in /etc/drystone/attach.env, later devices can grow',
     );
 }
 

@@ -51,7 +51,7 @@ pub struct MapArgs {
     /// The unix socket of `drystone attach`
     #[arg(long, value_name = "PATH", default_value = SOCKET)]
     pub socket: PathBuf,
-    /// What makes the device in the kernel [default: DRYSTONE_MAP_DRIVER, from the environment or /etc/drystone/attach.env; else nbd]
+    /// What makes the device in the kernel [default: DRYSTONE_MAP_DRIVER, from the environment or /etc/drystone/attach.env; else auto]
     #[arg(long, value_name = "NAME")]
     pub driver: Option<DriverName>,
     /// Say what would happen, and change nothing

@@ -106,14 +106,14 @@ def test_mapped_device(rig: Rig) -> None:
 
 
 @pytest.mark.kernel
-def test_auto_takes_ublk_only_where_it_can_do_all_that_nbd_can(rig: Rig) -> None:
+def test_map_takes_ublk_only_where_it_can_do_all_that_nbd_can(rig: Rig) -> None:
     """The guest's kernel decides which half this tests: ublk devices grow in use from Linux 6.16 on."""
     has_good_ublk = tuple(map(int, os.uname().release.split(".")[:2])) >= (6, 16)
     rig.call("image", "create", "vm1", "--pool=ssd", "--size=4M")
     notes = rig.a.run("sh", "-c", "drystone attach show vm1 --no-vhost-user 2>&1")
-    assert ("drystone map --driver auto" in notes) == has_good_ublk
+    assert ("drystone map --on-demand" in notes) == has_good_ublk
 
-    mapped = rig.a.drystone("map", "--driver=auto", "vm1")
+    mapped = rig.a.drystone("map", "vm1")
     assert mapped["device"].startswith("/dev/ublkb" if has_good_ublk else "/dev/nbd")
     with rig.a.qemu(*flags(rig, "vm1")) as qemu:
         rig.call("image", "resize", "vm1", "--size=8M")
@@ -121,9 +121,14 @@ def test_auto_takes_ublk_only_where_it_can_do_all_that_nbd_can(rig: Rig) -> None
         qemu.io("write -P 7 0 64k", AS_GUEST)
     rig.a.unmap_all()
 
+    with rig.a.qemu(*flags(rig, "vm1", "--no-vhost-user")) as qemu:
+        qemu.io("write -P 7 0 64k", AS_GUEST)
+        assert rig.a.drystone("map", "vm1")["device"].startswith("/dev/nbd"), "the attach service holds the image"
+    rig.a.unmap_all()
+
     rig.a.restart_service("--shared")
     try:
-        assert rig.a.drystone("map", "--driver=auto", "vm1")["device"].startswith("/dev/nbd")
+        assert rig.a.drystone("map", "vm1")["device"].startswith("/dev/nbd")
         rig.a.verify(mapped["path"], 7)
     finally:
         rig.a.unmap_all()

@@ -41,8 +41,7 @@ node:
   # They run drystone-attach.service and drystone-map.service themselves.
   hostServices: false
   # Map volumes that one host writes by ublk, which is faster than NBD, on those workers whose kernels can grow such devices.
-  # null: on for a new installation, and as it was after an upgrade. `helm template` cannot tell those apart, so there it is off.
-  ublk: null
+  ublk: true
   # The image of the drystone-attach pods, which carry the I/O; empty: `image`. Set it, so that upgrades can leave them alone.
   attachImage: ""
   # How long the I/O of a volume waits for an attach pod before it fails, like 30m. With `none` it waits without a limit.

@@ -390,25 +390,6 @@ def test_only_a_device_that_was_open_ends_its_admission(rig: Rig) -> None:
         rig.a.write(DEVICE, 2)
 
 
-def test_only_a_new_set_up_chooses_the_map_driver(rig: Rig) -> None:
-    settings = rig.a.path("/etc/drystone/attach.env")
-    cluster = f"DRYSTONE_CLUSTER={rig.addresses}"
-
-    def after_install(before: str, *, is_new: bool) -> str:
-        if is_new:
-            sh(INSTALL, "remove", "libvirt")
-            sh(INSTALL, "remove", "hypervisor")
-        settings.write_text(before)
-        sh(INSTALL, "libvirt")
-        sh(INSTALL, "renew")
-        return settings.read_text()
-
-    chosen = f"{cluster}\nDRYSTONE_MAP_DRIVER=nbd\n"
-    assert after_install(cluster, is_new=False) == cluster
-    assert after_install(chosen, is_new=True) == chosen
-    assert after_install(cluster, is_new=True) == f"{cluster}\nDRYSTONE_MAP_DRIVER=auto\n"
-
-
 def test_unplugged_disk_is_released(rig: Rig) -> None:
     rig.a.hook("prepare", domain(block(DEVICE)))
     rig.a.hook("release", domain())

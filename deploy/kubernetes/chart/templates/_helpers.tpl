@@ -16,27 +16,9 @@ env:
   - name: HOST_IP
     valueFrom: {fieldRef: {fieldPath: status.hostIP}}
   {{- end }}
-  {{- if and (eq (index . 1) "node") (include "drystone.ublk" (first .)) }}
-  - {name: DRYSTONE_MAP_DRIVER, value: auto}
+  {{- if and (eq (index . 1) "node") (eq (toString $values.node.ublk) "false") }}
+  - {name: DRYSTONE_MAP_DRIVER, value: nbd}
   {{- end }}
-{{- end }}
-
-{{/*
-Takes the root, and is not empty if workers may map by ublk. Unless the value is set, the installed DaemonSet decides, and a new
-installation gets it. Without a cluster to ask, `lookup` returns not even an empty list.
-*/}}
-{{- define "drystone.ublk" -}}
-{{- $isOn := .Values.node.ublk }}
-{{- if kindIs "invalid" $isOn }}
-{{- $installed := lookup "apps/v1" "DaemonSet" .Release.Namespace "" }}
-{{- $isOn = not (empty $installed) }}
-{{- range $installed.items }}
-{{- if eq .metadata.name "drystone-node" }}
-{{- $isOn = contains "DRYSTONE_MAP_DRIVER" (toJson .spec) }}
-{{- end }}
-{{- end }}
-{{- end }}
-{{- if $isOn }}on{{ end }}
 {{- end }}
 
 {{/*

@@ -49,9 +49,9 @@ fn selinux_mounts_are_promised_only_where_mount_can_make_them() {
 }
 
 #[test]
-fn one_value_has_the_workers_map_by_ublk_where_they_can() {
-    let setting = json!({"name": "DRYSTONE_MAP_DRIVER", "value": "auto"});
-    for (flags, on) in [("", false), ("--set node.ublk=true", true)] {
+fn one_value_keeps_the_workers_from_mapping_by_ublk() {
+    let setting = json!({"name": "DRYSTONE_MAP_DRIVER", "value": "nbd"});
+    for (flags, on) in [("", false), ("--set node.ublk=null", false), ("--set node.ublk=false", true)] {
         let pod = pod(flags, "drystone-node");
         let variables = named(&pod["containers"], &json!("driver"))["env"].as_array().unwrap();
         assert_eq!(variables.contains(&setting), on);

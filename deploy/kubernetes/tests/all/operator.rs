@@ -93,7 +93,6 @@ pub fn the_chart_installs(plane: &ControlPlane) {
     assert_eq!(attach(), "OnDelete:read-only shared");
     plane.run("helm", "upgrade drystone chart --reuse-values --set node.seLinuxMount=true").unwrap();
     assert_eq!(plane.kubectl("get csidriver -ojsonpath={.items[0].spec.seLinuxMount}"), "true");
-    only_a_new_installation_gets_ublk_by_itself(plane);
     plane.kubectl("apply --dry-run=server -f storage.example.yaml");
     for (kind, spec, word) in [
         ("Cluster", json!({"image": "x", "voters": 2}), "voters"),
@@ -101,19 +100,6 @@ pub fn the_chart_installs(plane: &ControlPlane) {
         ("Pool", json!({"cluster": "main", "minCopies": 4}), "exceeds"),
     ] {
         assert!(plane.apply(resource(kind, "bad", spec)).unwrap_err().contains(word));
-    }
-}
-
-fn only_a_new_installation_gets_ublk_by_itself(plane: &ControlPlane) {
-    let has_ublk =
-        || plane.kubectl("get ds/drystone-node -ojsonpath={.spec}").contains("DRYSTONE_MAP_DRIVER");
-    assert!(has_ublk(), "after an installation and its upgrades");
-
-    // An installation without it, as those of earlier charts are, stays so when the value is not set.
-    for value in ["false", "null"] {
-        let upgrade = format!("upgrade drystone chart --reset-then-reuse-values --set node.ublk={value}");
-        plane.run("helm", &upgrade).unwrap();
-        assert!(!has_ublk(), "{value}");
     }
 }
 

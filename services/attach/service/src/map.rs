@@ -112,6 +112,12 @@ pub fn map(contact: &Contact, request: MapRequest<'_>, context: &dyn Context) ->
     let mut directory = Directory::connect(contact, store)?;
     asked.image = directory.cluster.without_pool(request.image)?;
     admin_cluster::files::check_disk(&asked.image, "map")?;
+
+    // A device of the NBD client shares the service's hold. One of the ublk driver would be refused.
+    let may_yield = choice == DriverChoice::Auto && asked.driver == Driver::Ublk;
+    if may_yield && directory.is_held_by_service(&asked)? {
+        asked.driver = Driver::Nbd;
+    }
     let mapped = directory.map(store, asked, key.as_deref())?;
 
     keep_lasting(store, &mapped, request.persist)?;
@@ -170,9 +176,9 @@ fn is_hosts_service(socket: &Path) -> bool {
 /// The driver where the command names none. Who names another socket wants that service, which may be shared or read-only.
 fn default_driver(setting: Option<&str>, socket: &Path) -> Result<DriverChoice, Error> {
     match setting.unwrap_or_default() {
-        "auto" => Ok(DriverChoice::Auto),
+        "auto" | "" => Ok(DriverChoice::Auto),
         "ublk" if is_hosts_service(socket) => Ok(DriverChoice::Only(Driver::Ublk)),
-        "ublk" | "nbd" | "" => Ok(DriverChoice::Only(Driver::Nbd)),
+        "ublk" | "nbd" => Ok(DriverChoice::Only(Driver::Nbd)),
         other => Err(Error::refused(
             "map",
             format!("{DEFAULT_DRIVER} is '{other}', and must be nbd, ublk or auto"),
@@ -201,10 +207,15 @@ fn open_kernel(store: &Store) -> Result<Kernel, Error> {
 
 /// Whether a ublk device could do all that one of the NBD client can with the service at this socket.
 pub(crate) fn is_ublk_best(store: &Store, socket: &Path) -> bool {
-    is_hosts_service(socket) && Driver::Ublk.can_resize() && store.is_served() && !shares_images(socket)
+    is_hosts_service(socket) && Driver::Ublk.can_resize() && store.is_served() && holds_images(socket)
 }
 
-/// Whether a service says that it runs with `--shared` or `--read-only`. A ublk device would hold the image, and write to it.
+/// Whether a service says that it holds its images, as a ublk device does. One that is restarting may well be shared or read-only.
+fn holds_images(socket: &Path) -> bool {
+    crate::control::describe(socket).is_ok_and(|service| service.is_exclusive)
+}
+
+/// Whether a service says that it runs with `--shared` or `--read-only`.
 fn shares_images(socket: &Path) -> bool {
     crate::control::describe(socket).is_ok_and(|service| !service.is_exclusive)
 }
@@ -444,11 +455,18 @@ mod tests {
     #[test]
     fn the_hosts_setting_chooses_ublk_only_in_place_of_the_usual_service() {
         let driver = |setting, socket: &str| default_driver(setting, Path::new(socket)).ok();
-        assert_eq!(driver(None, SOCKET), Some(DriverChoice::Only(Driver::Nbd)));
+        assert_eq!(driver(None, SOCKET), Some(DriverChoice::Auto));
+        assert_eq!(driver(Some("nbd"), SOCKET), Some(DriverChoice::Only(Driver::Nbd)));
         assert_eq!(driver(Some("ublk"), SOCKET), Some(DriverChoice::Only(Driver::Ublk)));
         assert_eq!(driver(Some("ublk"), "/run/drystone/shared.sock"), Some(DriverChoice::Only(Driver::Nbd)));
         assert_eq!(driver(Some("auto"), SOCKET), Some(DriverChoice::Auto));
         assert_eq!(driver(Some("fast"), SOCKET), None);
+    }
+
+    #[test]
+    fn a_service_that_does_not_answer_is_not_taken_for_an_exclusive_one() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(!holds_images(&dir.path().join("nbd.sock")));
     }
 
     #[test]

@@ -229,7 +229,7 @@ impl Wish<'_> {
 
     fn advice_to_map(&self) -> String {
         format!(
-            "  This kernel's ublk devices have no such limit: run `drystone map --driver auto --on-demand --persist {}`, and \
+            "  This kernel's ublk devices have no such limit: run `drystone map --on-demand --persist {}`, and \
              this command again.",
             last_word(self.image)
         )

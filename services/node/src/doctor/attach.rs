@@ -63,9 +63,7 @@ fn devices(host: &Host) -> Finding {
         fitness => has_module(host, "ublk_drv").then_some(fitness),
     };
     match (nbd, ublk) {
-        (_, Some(UblkSupport::Full)) => {
-            Finding::ok(CHECK, "the kernel has a good ublk driver (--driver ublk)")
-        }
+        (_, Some(UblkSupport::Full)) => Finding::ok(CHECK, "the kernel has a good ublk driver"),
         (true, Some(_)) => Finding::ok(
             CHECK,
             "the kernel has an NBD client; its ublk driver is faster, and cannot change a device's size (--driver ublk)",

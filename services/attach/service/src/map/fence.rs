@@ -15,6 +15,7 @@ use attach_nbd::tokens::why_refused;
 use client::{AdminError, HoldRecords, Machine, Pin};
 use placement::{Hold, key};
 use reactor::WallMs;
+use rustix::net::sockopt::socket_peercred;
 use support_os::deadline::wall_ms;
 use support_os::host_name;
 use wire::HoldNumber;
@@ -24,6 +25,16 @@ impl Directory {
     fn hold(&mut self, backend: &Backend) -> Result<Option<Hold>, Error> {
         let Some(image) = backend.image() else { return Ok(None) };
         Ok(self.cluster.value(&key::hold(image))?)
+    }
+
+    /// Whether the process at a record's socket holds its image, for another program of this host.
+    pub(super) fn is_held_by_service(&mut self, record: &Record) -> Result<bool, Error> {
+        let backend = self.backend(&record.image)?;
+        let is_here = |hold: &Hold| !hold.free && hold.program.host == host_name();
+        let Some(hold) = self.hold(&backend)?.filter(is_here) else { return Ok(false) };
+
+        let service = socket_peercred(export::connect(&record.socket)?);
+        Ok(service.is_ok_and(|service| service.pid.as_raw_pid().cast_unsigned() == hold.program.pid))
     }
 
     /// The error behind a service's refusal of an image, if it is about the image's hold.

@@ -259,7 +259,7 @@ fn refuses_an_abandoned_admission(host: &Host) -> Result<(), GuestError> {
     host.nodes.command(&["unmap", "--force", IMAGE])?;
     attach.restart()?;
     host.map_with(NBD, &["clock", "--on-demand"])?;
-    has(&refused(host.nodes.command(&["map", IMAGE]))?, &["other"])?;
+    has(&refused(host.nodes.command(&["map", IMAGE, "--driver", NBD]))?, &["other"])?;
     host.nodes.command(&["unmap", "clock"]).map(drop)
 }
 
