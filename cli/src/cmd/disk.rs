@@ -28,7 +28,7 @@ pub enum DiskCommand {
     ///
     /// Preparing a disk again changes nothing. A disk that holds anything else is refused without --overwrite: one with a known
     /// signature (file system, volume, RAID member, partition table), or any byte that is not zero in its first or last
-    /// MiB. --overwrite erases those before it begins.
+    /// MiB. --overwrite erases those before it begins. A drive's space is discarded; a file keeps its space.
     #[command(after_help = "Examples:
   drystone disk prepare /dev/disk/by-id/nvme-SERIAL --slices 8
   drystone disk prepare /srv/disk1 --create 100G --cluster-id 9f1c0a3e5b7d42689f1c0a3e5b7d4268

@@ -22,6 +22,7 @@ use reactor::backend::{DiskFile, DiskOpenError};
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
 use rustix::io::Errno;
 use std::fs::{File, OpenOptions};
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -370,14 +371,29 @@ pub fn prepare(
         return Ok(Prepared::Already(found));
     }
     let (plan, superblock) = plan(path, file.info().size_bytes, cluster, node, slices)?;
+    let writes = plan.writes().map_err(|error| problem(path, DiskProblem::Layout(error.to_string())))?;
+
     let handle = open(path, true)?;
     let io = |error| problem(path, DiskProblem::Io(error));
-    // Others know their disks by what would be left here. And while slices are laid out the disk must read as blank, so
-    // that a run cut short is repeated.
-    Disk::new(&handle).and_then(|disk| disk.erase()).map_err(io)?;
-    let writes = plan.writes().map_err(|error| problem(path, DiskProblem::Layout(error.to_string())))?;
+    clear(path, &handle, plan.disk_bytes).map_err(io)?;
     pairs::write(&handle, &writes).map_err(io)?;
     Ok(Prepared::Fresh(superblock))
+}
+
+/// Makes a whole drive blank, and discards its space. Nothing may refuse the drive after this.
+fn clear(path: &Path, file: &File, bytes: u64) -> std::io::Result<()> {
+    // Others know their disks by what would be left here. And until its slices are laid out the disk must read as blank, so
+    // that a run cut short is repeated. That is why the edges keep their zeroes, which a discard need not do.
+    Disk::new(file)?.erase()?;
+    discard(path, file, EDGE_BYTES..bytes.saturating_sub(EDGE_BYTES));
+    Ok(())
+}
+
+/// Lets a drive use the flash that the store never writes as spare. The store relies on no contents, so it also works without that.
+fn discard(path: &Path, file: &File, bytes: Range<u64>) {
+    if let Err(error) = support_os::discard::discard(file, bytes) {
+        tracing::warn!("{}: its space was not discarded, so writes may be slower: {error}", path.display());
+    }
 }
 
 /// The superblock of a disk that is prepared as asked; `None` if it is to be prepared now. Anything else on it is refused.

@@ -3,6 +3,7 @@
 pub mod addresses;
 pub mod child;
 pub mod deadline;
+pub mod discard;
 pub mod error;
 pub mod in_place;
 pub mod kernel;

@@ -26,7 +26,6 @@ use std::time::Duration;
 use support_os::deadline::wait_for;
 use support_os::overrides::new_identifier;
 use support_os::paths::{absolute, directory_of};
-use support_os::signatures::Disk;
 use wire::{BLOCK_BYTES, ClusterId, DiskUuid, NodeId};
 
 /// Files beside a disk's file among which its SSD is looked for.
@@ -406,7 +405,7 @@ impl<'a> Pairing<'a> {
         let open = |path| open_as(path, OpenOptions::new().read(true).write(true));
         let (front, back) = (open(ssd)?, open(self.path)?);
         if is_new.is_some() {
-            Disk::new(&front).and_then(|disk| disk.erase()).map_err(of_ssd)?;
+            disks::clear(ssd, &front, found.ssd_bytes).map_err(of_ssd)?;
             write(&front, &DiskSuper::offsets().map(|at| (at, found.encode()))).map_err(of_ssd)?;
         }
         // This lock ends when the process closes any handle of the SSD: none is opened from here on.
@@ -421,7 +420,13 @@ impl<'a> Pairing<'a> {
         let mut copies = slices.split_off(slices.len().saturating_sub(2));
         // The only good copy is overwritten last.
         copies.sort_by_key(|(at, _)| (*at == 0) == first_is_good);
-        Disk::new(&back).and_then(|disk| disk.erase()).map_err(of_disk)?;
+
+        disks::clear(self.path, &back, self.plan.disk_bytes).map_err(of_disk)?;
+        // The rest of the SSD may be serving other disks.
+        if let Some(Fast { share, .. }) = &superblock.fast {
+            disks::discard(ssd, &front, share.offset..share.offset + share.len);
+        }
+
         write(&front, &slices).map_err(of_ssd)?;
         write(&back, &disk).map_err(of_disk)?;
         write(&front, &copies).map_err(of_ssd)?;

@@ -1,15 +1,23 @@
 //! Space that nobody needs any more goes back to whoever the disks belong to.
 
 use drystone::OpenMode;
-use std::os::unix::fs::MetadataExt;
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use testbed_system::disk_rig::{Loop, may_mount};
+use testbed_system::disk_rig::{Loop, may_mount, need_mounts};
+use testbed_system::hosts::{Host, assert_says};
 use testbed_system::{DISK_BYTES, TestCluster, pattern, temp_dir, use_one_disk, wait_until};
 
 const IMAGE_BYTES: u64 = 192 << 20;
 
 /// What a disk's slices may count as used for the minutes until tombstones are purged.
 const LEFT_BYTES: u64 = 24 << 20;
+
+const MIB: usize = 1 << 20;
+/// A block of what was on a drive before.
+const MARK: [u8; 4096] = [0x55; 4096];
+const BLOCKS_PER_MIB: usize = MIB / MARK.len();
+const PREPARE: &str = "disk prepare --cluster-id 5ca1ab1e5ca1ab1e5ca1ab1e5ca1ab1e";
 
 /// What a file takes of its file system.
 fn taken(file: &Path) -> u64 {
@@ -86,4 +94,72 @@ fn disks_are_told_nothing_unless_that_is_wanted() {
     wait_until("the image to be gone", || used(&cluster) < LEFT_BYTES * files.len() as u64);
     assert!(files.iter().zip(full).all(|(file, full)| taken(file) >= full));
     assert_eq!(discarded(&cluster), 0);
+}
+
+fn mark(disk: &Path, mebibytes: Range<usize>) {
+    let file = std::fs::OpenOptions::new().write(true).open(disk).unwrap();
+    let marks = MARK.repeat(mebibytes.len() * BLOCKS_PER_MIB);
+    file.write_all_at(&marks, (mebibytes.start * MIB) as u64).unwrap();
+    file.sync_all().unwrap();
+}
+
+/// How many blocks still have their mark. A discard of a loop device punches a hole into its file.
+fn marked(file: &Path, mebibytes: Range<usize>) -> usize {
+    let file = std::fs::OpenOptions::new().read(true).open(file).unwrap();
+    let mut bytes = vec![0; mebibytes.len() * MIB];
+    file.read_exact_at(&mut bytes, (mebibytes.start * MIB) as u64).unwrap();
+    bytes.chunks(MARK.len()).filter(|block| **block == MARK).count()
+}
+
+#[test]
+fn disks_on_loop_devices_are_discarded_once_and_only_when_they_are_taken() {
+    need_mounts();
+    let host = Host::new(1);
+    let drive = Loop::new(&host.path("drive"), 48 << 20);
+    let prepare = format!("{PREPARE} {}", drive.device.display());
+    mark(&drive.device, 0..48);
+
+    host.refuses(&prepare, "unknown data");
+    host.ok(&format!("{prepare} --overwrite --dry-run"));
+    assert_eq!(marked(&drive.file, 0..48), 48 * BLOCKS_PER_MIB);
+
+    host.ok(&format!("{prepare} --overwrite"));
+    assert_eq!(marked(&drive.file, 0..48), 0);
+
+    mark(&drive.device, 8..16);
+    assert_says(&host.ok(&prepare), "nothing changed");
+    assert_eq!(marked(&drive.file, 8..16), 8 * BLOCKS_PER_MIB);
+}
+
+#[test]
+fn disks_on_loop_devices_discard_their_own_share_of_an_ssd_and_no_other() {
+    need_mounts();
+    let host = Host::new(1);
+    let ssd = Loop::new(&host.path("ssd"), 50 << 20);
+    let middle = Loop::new(&host.path("middle"), 96 << 20);
+    let prepare = format!("{PREPARE} --fast {} --fast-size 16M", ssd.device.display());
+    host.blank("first", 96);
+    host.blank("last", 96);
+
+    // An SSD that is new to the cluster is taken as a whole.
+    mark(&ssd.device, 1..49);
+    host.ok(&format!("{prepare} first"));
+    assert_eq!(marked(&ssd.file, 1..49), 0);
+
+    // The three shares fill the SSD, so the middle disk can only get its own again.
+    host.ok(&format!("{prepare} {} last", middle.device.display()));
+    mark(&ssd.device, 1..50);
+    mark(&middle.device, 8..16);
+    host.ok(&format!("{prepare} {} --overwrite", middle.device.display()));
+
+    let left = [1..17, 17..33, 33..50].map(|part| marked(&ssd.file, part));
+    assert_eq!(left, [16 * BLOCKS_PER_MIB, 0, 17 * BLOCKS_PER_MIB]);
+    assert_eq!(marked(&middle.file, 8..16), 0);
+}
+
+#[test]
+fn a_file_that_is_prepared_keeps_its_space() {
+    let host = Host::new(1);
+    host.ok(&format!("{PREPARE} file --create 48MiB --allocate"));
+    assert!(taken(&host.path("file")) >= 48 << 20);
 }

@@ -3,6 +3,7 @@
 use serde_json::Value;
 use std::os::unix::fs::FileExt;
 use testbed_system::clients::Clients;
+use testbed_system::disk_rig::{Loop, need_mounts};
 use testbed_system::hosts::{Host, assert_says, isolated};
 use testbed_system::{failure, pattern, sparse_copy, use_short_leases, wait_until};
 
@@ -368,5 +369,26 @@ fn the_metadata_is_copied_to_a_disk_whose_recorded_name_is_now_that_of_its_ssd()
             let copy = node::metadata_backup::read_catalogue(&host.path("a")).unwrap();
             copy.is_some_and(|copy| copy.keys.keys().any(|key| key.starts_with(placement::key::POOLS)))
         });
+    });
+}
+
+#[test]
+fn disks_on_loop_devices_keep_their_data_when_another_is_added_behind_their_ssd() {
+    need_mounts();
+    isolated(|| {
+        let mut host = host(1);
+        let ssd = Loop::new(&host.path("flash"), SSD_MIB << 20);
+        let fast = format!("--fast {} --fast-size 16M", ssd.device.display());
+        host.create(&format!("--voters 1 --disk a {fast}"));
+        host.start();
+        let bytes = fill(&host, 1);
+
+        host.ok(&format!("disk add b {fast} --yes"));
+
+        // A node that starts has only what is on its drives.
+        host.stop();
+        host.start();
+        host.settle();
+        assert_holds(&host, &bytes);
     });
 }
