@@ -10,7 +10,9 @@ pub(crate) mod tests;
 pub use hardware::{Drive, LogicalCpu, Medium, NumaNode, Processors, parse_cpu_list};
 
 use crate::config::CORES_MAX;
+use crate::disks::DEFAULT_SLICES;
 use reactor::backend::Cpu;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Hard disks that need as much of a core as one SSD.
@@ -25,6 +27,14 @@ pub struct CoreSettings<'a> {
     pub cpus: Option<&'a [u16]>,
 }
 
+impl CoreSettings<'_> {
+    /// How many cores it asks for, if it says.
+    pub(crate) fn named_count(self) -> Option<usize> {
+        let named_cpus = self.cpus.map(<[u16]>::len).filter(|count| *count > 0);
+        self.cores.map(usize::from).or(named_cpus)
+    }
+}
+
 /// A data core's place on its host.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CorePlace {
@@ -33,6 +43,8 @@ pub struct CorePlace {
     pub numa_node: Option<NumaNode>,
     /// How many slices it owns.
     pub slices: usize,
+    /// The sum of their weights.
+    load: usize,
 }
 
 impl CorePlace {
@@ -50,9 +62,7 @@ pub struct Layout {
 impl Layout {
     /// Plans the cores for these drives, which include those that are yet to come. No core has a slice until `deal` gives it one.
     pub fn plan(settings: CoreSettings<'_>, processors: &Processors, drives: &[Drive]) -> Self {
-        let named_cpus = settings.cpus.map(<[u16]>::len).filter(|count| *count > 0);
-        let named_count = settings.cores.map(usize::from).or(named_cpus);
-        let wanted = named_count.unwrap_or_else(|| default_count(processors, drives));
+        let wanted = settings.named_count().unwrap_or_else(|| default_count(processors, drives));
 
         // A core without a slice would have nothing to do.
         let slices = drives.iter().map(|drive| drive.slices).sum();
@@ -68,7 +78,7 @@ impl Layout {
         let place = |core: usize| {
             let cpu = pinned.get(core).copied();
             let numa_node = cpu.and_then(|cpu| processors.cpu(cpu).numa_node);
-            CorePlace { cpu: cpu.map_or(Cpu::Floating, Cpu::Pinned), numa_node, slices: 0 }
+            CorePlace { cpu: cpu.map_or(Cpu::Floating, Cpu::Pinned), numa_node, slices: 0, load: 0 }
         };
         Self { cores: (0..count).map(place).collect() }
     }
@@ -83,37 +93,51 @@ impl Layout {
 
     /// Gives the slices of further drives to the cores, and returns the core of each slice, by drive.
     ///
-    /// A drive's slices go round the cores of its NUMA node. But no core gets two slices more than another, because the busiest core
-    /// limits the whole pool, and a distant drive costs far less than that. Slices of the same number go to the same cores.
+    /// A drive's slices go round the cores of its NUMA node. But no core gets more than one slice beyond its share, because the busiest
+    /// core limits the whole pool, and a distant drive costs far less than that. Slices of the same number go to the same cores.
     pub fn deal(&mut self, drives: &[Drive]) -> Vec<Vec<u16>> {
-        let owned: usize = self.cores.iter().map(|core| core.slices).sum();
-        let added: usize = drives.iter().map(|drive| drive.slices).sum();
+        let owned: usize = self.cores.iter().map(|core| core.load).sum();
+        let added: usize = drives.iter().map(|drive| drive.slices * slice_weight(drive)).sum();
         let share = (owned + added) / self.cores.len();
 
-        // All near places are given out first, so that one drive's surplus does not take them from the next.
+        // Heavy slices go first, so that the light ones can even out the rest.
         let mut owners = vec![Vec::new(); drives.len()];
-        for (drive, owners) in drives.iter().zip(&mut owners) {
-            self.deal_among(drive, owners, |core| core.is_near(drive) && core.slices < share);
-        }
-        for (drive, owners) in drives.iter().zip(&mut owners) {
-            self.deal_among(drive, owners, |_| true);
+        let mut turns = Vec::from_iter(drives.iter().zip(&mut owners));
+        turns.sort_by_key(|(drive, _)| Reverse(slice_weight(drive)));
+
+        for like in turns.chunk_by_mut(|(one, _), (other, _)| slice_weight(one) == slice_weight(other)) {
+            // All near places are given out first, so that one drive's surplus does not take them from the next.
+            for (drive, owners) in like.iter_mut() {
+                let weight = slice_weight(drive);
+                self.deal_among(drive, owners, |core| core.is_near(drive) && core.load + weight <= share);
+            }
+            for (drive, owners) in like {
+                self.deal_among(drive, owners, |_| true);
+            }
         }
 
         sort_into_rails(drives, &mut owners);
         owners
     }
 
-    /// Gives each slice that has no owner yet to the eligible core with the fewest.
+    /// Gives each slice that has no owner yet to the eligible core with the least load.
     fn deal_among(&mut self, drive: &Drive, owners: &mut Vec<u16>, is_eligible: impl Fn(&CorePlace) -> bool) {
         while owners.len() < drive.slices {
             let eligible = (0..).zip(&mut self.cores).filter(|(_, core)| is_eligible(core));
-            let best = eligible.min_by_key(|(_, core)| (core.slices, !core.is_near(drive)));
+            let best = eligible.min_by_key(|(_, core)| (core.load, !core.is_near(drive)));
             let Some((number, core)) = best else { return };
 
             core.slices += 1;
+            core.load += slice_weight(drive);
             owners.push(number);
         }
     }
+}
+
+/// The work that one of a drive's slices makes, where one of `DEFAULT_SLICES` counts as 1. A host that has grown has SSDs with many
+/// slices and with few.
+fn slice_weight(drive: &Drive) -> usize {
+    if drive.medium == Medium::HardDisk { 1 } else { DEFAULT_SLICES.div_ceil(drive.slices.max(1)) }
 }
 
 /// Lets like drives exchange their owners, so that each core has slices of as few numbers as possible. The members of a PG lie on
@@ -121,7 +145,7 @@ impl Layout {
 fn sort_into_rails(drives: &[Drive], owners: &mut [Vec<u16>]) {
     let mut alike: BTreeMap<_, Vec<&mut Vec<u16>>> = BTreeMap::new();
     for (drive, owners) in drives.iter().zip(owners) {
-        alike.entry((drive.numa_node, drive.slices)).or_default().push(owners);
+        alike.entry((drive.numa_node, drive.slices, slice_weight(drive))).or_default().push(owners);
     }
 
     for group in alike.values_mut() {

@@ -129,3 +129,20 @@ fn a_core_has_slices_of_two_numbers_at_most_where_each_drive_has_a_core() {
         assert_eq!(most, if drives.len() == 3 { 4 } else { 2 }, "{nodes:?}: {numbers:?}");
     }
 }
+
+#[test]
+fn each_core_gets_a_drives_worth_where_drives_have_eight_slices_or_two() {
+    for (with_eight, with_two) in [(0, 6), (0, 12), (5, 1), (5, 7), (1, 11)] {
+        let mut drives = ssds(&vec![0; with_eight + with_two]);
+        drives[with_eight..].iter_mut().for_each(|drive| drive.slices = 2);
+        let mut layout = Layout::plan(DEFAULT, &machine(1, 32), &drives);
+
+        let mut eighths = vec![0; drives.len()];
+        for (drive, owners) in drives.iter().zip(layout.deal(&drives)) {
+            for core in owners {
+                eighths[usize::from(core)] += 8 / drive.slices;
+            }
+        }
+        assert_eq!(eighths, vec![8; drives.len()], "{with_eight} with eight, {with_two} with two");
+    }
+}
