@@ -174,7 +174,7 @@ pub struct HostArgs {
     /// Its node's number [default: the next free one]
     #[arg(long, value_name = "NUMBER")]
     id: Option<NodeId>,
-    /// Slices of each new disk [default: 8, fewer below 2GiB; 1 for a hard disk]
+    /// Slices of each new disk [default: 8, or 2 on a host with six or more SSDs; fewer below 2GiB; 1 for a hard disk]
     #[arg(long, value_parser = value_parser!(u32).range(1..=1024))]
     slices: Option<u32>,
     #[command(flatten)]

@@ -30,7 +30,7 @@ pub enum DiskCommand {
     /// signature (file system, volume, RAID member, partition table), or any byte that is not zero in its first or last
     /// MiB. --overwrite erases those before it begins. A drive's space is discarded; a file keeps its space.
     #[command(after_help = "Examples:
-  drystone disk prepare /dev/disk/by-id/nvme-SERIAL --slices 8
+  drystone disk prepare /dev/disk/by-id/nvme-SERIAL
   drystone disk prepare /srv/disk1 --create 100G --cluster-id 9f1c0a3e5b7d42689f1c0a3e5b7d4268
   drystone disk prepare /srv/disk1 --create 100G --allocate
   drystone disk prepare /dev/sdb /dev/sdc --fast /dev/nvme0n1
@@ -113,7 +113,7 @@ pub struct PrepareArgs {
     /// Block devices or files
     #[arg(required = true)]
     pub disks: Vec<PathBuf>,
-    /// Slices per disk: a power of two, at least the cores that the host may ever give the disk [default: 8, fewer below 2GiB; 1 for a hard disk]
+    /// Slices per disk: a power of two, at least the cores that the host may ever give the disk [default: 8, or 2 on a host with six or more SSDs; fewer below 2GiB; 1 for a hard disk]
     #[arg(long)]
     pub slices: Option<u32>,
     /// The cluster's identity
@@ -144,7 +144,7 @@ impl PrepareArgs {
             file: self.file.into(),
             fast: self.fast.clone().options(),
             overwrite: self.force,
-            config: None,
+            config: self.config.clone(),
         }
     }
 }
@@ -190,7 +190,7 @@ fn prepare(global: &Global, args: &PrepareArgs) -> Result<(), Error> {
         let mut effects = Vec::new();
 
         for path in &args.disks {
-            effects.extend(args.new_disk(path.clone()).plan_prepare(cluster)?);
+            effects.extend(args.new_disk(path.clone()).plan_prepare(cluster, &args.disks)?);
         }
 
         let what = format!("prepare {} for cluster {cluster}", counted(args.disks.len(), "disk", "disks"));
@@ -199,7 +199,7 @@ fn prepare(global: &Global, args: &PrepareArgs) -> Result<(), Error> {
 
     let mut done = Vec::new();
     for path in &args.disks {
-        let (superblock, fresh) = match args.new_disk(path.clone()).prepare(cluster)? {
+        let (superblock, fresh) = match args.new_disk(path.clone()).prepare(cluster, &args.disks)? {
             Prepared::Fresh(superblock) => (superblock, true),
             Prepared::Already(superblock) => (superblock, false),
         };

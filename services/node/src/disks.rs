@@ -8,6 +8,7 @@ pub mod info;
 pub(crate) mod journal;
 pub mod offline;
 pub mod pairs;
+pub mod slicing;
 pub(crate) mod twins;
 
 use crate::Error;
@@ -30,10 +31,8 @@ use support_os::overrides::new_identifier;
 use support_os::signatures::{Disk, EDGE_BYTES, Signature};
 use wire::{BLOCK_BYTES, ClusterId, DiskUuid, NodeId, SliceId};
 
-/// Slices of a disk: for most hosts the disk's share of all cores they may ever have.
+/// Slices of an SSD on a host that has few: for most hosts the disk's share of all cores they may ever have.
 pub const DEFAULT_SLICES: usize = 8;
-/// Smaller slices lose too much to their reserve, and fill too unevenly.
-const DEFAULT_SLICE_BYTES_MIN: u64 = 256 << 20;
 
 /// Has the file system set aside all the space of a file; what is in the file stays. Costs next to nothing where that was
 /// done before.
@@ -278,13 +277,6 @@ pub(crate) fn hard_disk_note(class: &str, asked: Option<u32>, has_ssd: bool) -> 
     is_guessed.then(|| {
         format!("it is taken for a hard disk, which one core serves. If it is flash, give --slices {DEFAULT_SLICES} and the class ssd")
     })
-}
-
-/// How many slices a disk gets: those asked for, one for a hard disk, or `DEFAULT_SLICES` if it is large enough.
-pub fn slices_for(asked: Option<u32>, disk_bytes: u64, is_hard_disk: bool) -> usize {
-    let most = if is_hard_disk { 1 } else { DEFAULT_SLICES as u64 };
-    let fit = 1 << (disk_bytes / DEFAULT_SLICE_BYTES_MIN).clamp(1, most).ilog2();
-    asked.map_or(fit, |asked| asked as usize)
 }
 
 /// Why a disk belongs to some metadata already; `None` when it is new.

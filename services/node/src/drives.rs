@@ -5,8 +5,10 @@
 use crate::Error;
 use crate::config::{self, ConfigFile, edit, is_same_path};
 use crate::disks::pairs::{self, FastOptions, Pairing};
+use crate::disks::slicing::Slicing;
 use crate::disks::{self, Existing, Prepared, take_space};
 use crate::error::DiskProblem;
+use crate::layout::CoreSettings;
 use admin_cluster::cluster::Cluster;
 use admin_cluster::context::{Context, Unattended};
 use admin_cluster::disk_status::DiskStatus;
@@ -81,35 +83,33 @@ pub struct NewDisk {
 }
 
 impl NewDisk {
-    /// Prepares it for a cluster, as no node's yet. Unless `slices` says otherwise, a prepared disk is right with those that it has.
-    pub fn prepare(self, cluster: ClusterId) -> Result<Prepared, Error> {
+    /// Prepares it for a cluster, as no node's yet. `batch` has all the disks that are prepared together.
+    pub fn prepare(self, cluster: ClusterId, batch: &[PathBuf]) -> Result<Prepared, Error> {
         self.file.make(&self.disk)?;
         if let Some(note) = self.hard_disk_note() {
             tracing::warn!("{note}");
         }
-        let slices = self.slices.or_else(|| Some(self.kept()?.slices.len() as u32));
-        let new = Self { slices, ..self };
-        pairs::prepare(&new.disk, new.fast.as_ref(), cluster, new.slices(), new.existing())
+        let slices = self.slices_in(cluster, batch);
+        pairs::prepare(&self.disk, self.fast.as_ref(), cluster, slices, self.existing())
     }
 
     /// Says what `prepare` would do, and refuses what it would. Writes nothing.
-    pub fn plan_prepare(self, cluster: ClusterId) -> Result<Vec<String>, Error> {
-        let kept_slices = self.kept().map(|superblock| superblock.slices.len() as u32);
-        let new = Self { slices: self.slices.or(kept_slices), ..self };
-        new.foresee(&new.disk, (cluster, None), new.slices(), |_| Vec::new())?;
+    pub fn plan_prepare(self, cluster: ClusterId, batch: &[PathBuf]) -> Result<Vec<String>, Error> {
+        let slices = self.slices_in(cluster, batch);
+        self.foresee(&self.disk, (cluster, None), slices, |_| Vec::new())?;
 
-        let path = new.disk.display();
-        if kept_slices.is_some() {
+        let path = self.disk.display();
+        if self.kept().is_some() {
             return Ok(vec![format!("{path} is prepared already")]);
         }
 
-        let mut effects = vec![format!("{path} gets {}", counted(new.slices(), "slice", "slices"))];
-        if new.overwrite {
+        let mut effects = vec![format!("{path} gets {}", counted(slices, "slice", "slices"))];
+        if self.overwrite {
             effects.push(format!("whatever is on {path} is destroyed"));
         }
-        effects.extend(new.hard_disk_note());
-        if let Some(fast) = &new.fast {
-            effects.push(pairs::effect(fast, Some(cluster), new.overwrite));
+        effects.extend(self.hard_disk_note());
+        if let Some(fast) = &self.fast {
+            effects.push(pairs::effect(fast, Some(cluster), self.overwrite));
         }
         Ok(effects)
     }
@@ -119,8 +119,26 @@ impl NewDisk {
         disks::size_of(&self.disk).filter(|_| !self.overwrite).and_then(|_| disks::peek(&self.disk).ok())
     }
 
-    fn slices(&self) -> usize {
-        disks::slices_for(self.slices, self.file.bytes(&self.disk), self.is_hard_disk())
+    /// Unless a number is asked for, a prepared disk is right with the slices that it has.
+    fn given_slices(&self) -> Option<u32> {
+        self.slices.or_else(|| Some(self.kept()?.slices.len() as u32))
+    }
+
+    /// Its slices as one of a batch, on a host that also has the disks of its configuration.
+    fn slices_in(&self, cluster: ClusterId, batch: &[PathBuf]) -> usize {
+        let config = self.read_config().filter(|config| config.cluster.id == Some(cluster));
+        let known = config.as_ref().and_then(|config| config.node.disks.as_deref()).unwrap_or_default();
+        let slicing = Slicing::of(known, batch, core_settings(config.as_ref()));
+        slicing.slices(self.given_slices(), self.file.bytes(&self.disk), self.is_hard_disk())
+    }
+
+    /// Its slices as a further disk of a node. The map knows that node's disks also where its configuration is not at hand.
+    fn slices_on(&self, current: &ClusterState, node: NodeId) -> usize {
+        let config = self.read_config().filter(|config| config.node.id.is_none_or(|id| id == node));
+        let disks = current.view.nodes().get(&node).into_iter().flat_map(|record| &record.disks);
+        let known: Vec<PathBuf> = disks.map(|disk| PathBuf::from(&disk.path)).collect();
+        let slicing = Slicing::of(&known, std::slice::from_ref(&self.disk), core_settings(config.as_ref()));
+        slicing.slices(self.slices, self.file.bytes(&self.disk), self.is_hard_disk())
     }
 
     fn is_hard_disk(&self) -> bool {
@@ -231,6 +249,11 @@ impl NewDisk {
     }
 }
 
+fn core_settings(config: Option<&ConfigFile>) -> CoreSettings<'_> {
+    config
+        .map_or_default(|config| CoreSettings { cores: config.node.cores, cpus: config.node.cpus.as_deref() })
+}
+
 /// The cluster that disks are prepared for: that of this configuration, or else of this host's.
 pub fn cluster_of(config: Option<&Path>) -> Result<ClusterId, Error> {
     let path = config::find(config).ok_or_else(|| {
@@ -264,7 +287,8 @@ pub fn add(
     let current = ClusterState::read(cluster)?;
     let host_warning = args.check_host(cluster, &current, node)?;
     args.check_exists()?;
-    let (mut plan, after) = Plan::of(what(), &current, &pretend(&current, node, args, args.slices(), None)?)?;
+    let slices = args.slices_on(&current, node);
+    let (mut plan, after) = Plan::of(what(), &current, &pretend(&current, node, args, slices, None)?)?;
     if let Some(warning) = host_warning {
         plan.warn(warning);
     }
@@ -280,12 +304,12 @@ pub fn add(
         && known_disk(cluster, &path, args, id, node).map_err(Error::of_new_disk)?.is_none()
     {
         let freed = |ssd: &Path| pairs::retired(&current, ssd);
-        args.foresee(&path, (id, Some(node)), args.slices(), freed).map_err(Error::of_new_disk)?;
+        args.foresee(&path, (id, Some(node)), slices, freed).map_err(Error::of_new_disk)?;
     }
     if !context.agrees(&plan)? {
         return Ok(None);
     }
-    let superblock = ready_disk(cluster, &path, args, id, node).map_err(Error::of_new_disk)?;
+    let superblock = ready_disk(cluster, &path, args, slices, id, node).map_err(Error::of_new_disk)?;
     take_up(cluster, node, superblock.disk, &path)?;
     Ok(Some(format!(
         "disk {} on {} serves on node {node} and {}. {}",
@@ -320,7 +344,7 @@ pub fn replace(
     let host_warning = args.check_host(cluster, &current, old.node)?;
     args.check_exists()?;
     let usual = if args.is_hard_disk() { 1 } else { old.disk.slices.len() };
-    let slices = args.slices.map_or(usual, |slices| slices as usize);
+    let slices = args.given_slices().map_or(usual, |slices| slices as usize);
     let with_new = pretend(&current, old.node, args, slices, Some(old.disk.uuid))?;
     let mut plan = going
         .plan_on(&ClusterState::from_keys(current.keys.after(&with_new), current.roster.clone())?, &old)?;
@@ -558,6 +582,7 @@ fn ready_disk(
     cluster: &mut Cluster,
     path: &Path,
     args: &NewDisk,
+    slices: usize,
     id: ClusterId,
     node: NodeId,
 ) -> Result<DiskSuper, Error> {
@@ -568,11 +593,11 @@ fn ready_disk(
     let existing = args.existing();
     let (Prepared::Fresh(made) | Prepared::Already(made)) = match &args.fast {
         Some(fast) => {
-            let mut pairing = Pairing::new(path, fast, (id, Some(node)), args.slices(), existing)?;
+            let mut pairing = Pairing::new(path, fast, (id, Some(node)), slices, existing)?;
             pairing.reuse(pairs::wait_for_retired(cluster, &fast.ssd)?);
             pairing.prepare()?
         }
-        None => disks::prepare(path, id, Some(node), args.slices(), existing)?,
+        None => disks::prepare(path, id, Some(node), slices, existing)?,
     };
     Ok(made)
 }

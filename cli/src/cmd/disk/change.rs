@@ -20,7 +20,7 @@ pub struct AddArgs {
     /// The node that is to take it; the one of the configuration when not given
     #[arg(long, value_name = "ID")]
     pub node: Option<NodeId>,
-    /// Slices of a disk that is not prepared yet [default: 8, fewer below 2GiB; 1 for a hard disk]
+    /// Slices of a disk that is not prepared yet [default: 8, or 2 on a host with six or more SSDs; fewer below 2GiB; 1 for a hard disk]
     #[arg(long)]
     pub slices: Option<u32>,
     /// The file, if it is one and not there yet
@@ -48,7 +48,7 @@ pub struct ReplaceArgs {
     pub old: WithConsent<Retire>,
     /// The disk that takes its place: a block device or file on this host
     pub new: PathBuf,
-    /// Slices of the new disk; when not given, as many as the old one has, and 1 for a hard disk
+    /// Slices of a new disk that is not prepared yet; when not given, as many as the old one has, and 1 for a hard disk
     #[arg(long)]
     pub slices: Option<u32>,
     /// The file, if it is one and not there yet

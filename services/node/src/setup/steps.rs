@@ -4,6 +4,7 @@ use super::{Options, TOKEN_TTL, addresses, join_line, membership, refused};
 use crate::config::edit::{self, Document};
 use crate::config::{self, NodeConfig};
 use crate::disks::pairs::{self, Pairing};
+use crate::disks::slicing::Slicing;
 use crate::disks::{self, Existing};
 use crate::doctor::{self, FindingLevel};
 use crate::error::DiskProblem;
@@ -125,7 +126,9 @@ impl Disk {
             },
             Err(error) => disks::other_contents(error)?,
         };
-        let slices = disks::slices_for(args.slices, bytes, disks::is_hard_disk(path, args.fast.is_some()));
+        let settings = CoreSettings { cores: config.cores, cpus: config.cpus.as_deref() };
+        let slicing = Slicing::of(&config.disks, &[], settings);
+        let slices = slicing.slices(args.slices, bytes, disks::is_hard_disk(path, args.fast.is_some()));
         disks::plan(path, disks::lock(path)?.info().size_bytes, config.cluster, None, slices)?;
         let note = disks::hard_disk_note(disks::class::suggest(path), args.slices, args.fast.is_some());
         let note = note.map(|note| format!("; {note}")).unwrap_or_default();

@@ -25,7 +25,7 @@ drystone_cluster_id: ""
 drystone_node_id: 0
 # The address at which others reach this host.
 drystone_address: ""
-# Slices of a new disk: a power of two, at least the cores that the host may ever give it.
+# Slices of a new disk: a power of two, at least the cores that the host may ever give it. Left empty, it follows from the host's disks.
 drystone_slices: ""
 
 # Set on 1, 3, 5 or 7 hosts, it names those that keep the metadata. Set on none, the cluster chooses three.

@@ -9,3 +9,4 @@ mod loss;
 mod pairs;
 mod replace;
 mod scrub;
+mod slices;
