@@ -1,7 +1,8 @@
 //! Free space of a slice: one bit per 4 KiB block, in memory only, rebuilt on open.
 //!
 //! Two levels of counts over the bits let a search skip what is full: per 4096 blocks and per 4 Mi
-//! blocks. Searches go round from a cursor (next fit), so that consecutive writes lie side by side.
+//! blocks. Searches go round from a cursor (next fit), so that consecutive writes lie side by side. They keep to the *zone* at the
+//! slice's beginning (`placing`). Beyond it they take the lowest run, so that the end stays unwritten.
 //!
 //! One more bit for each word says whether a *long* run begins there: one that holds an object. So those are found at once, however
 //! few they are, and a search for a short run can leave them alone.
@@ -16,6 +17,7 @@
 
 use std::ops::Range;
 
+use crate::sparse_bits::SparseBits;
 use crate::trimmed::Trimmed;
 
 /// Consecutive blocks.
@@ -77,10 +79,12 @@ pub(crate) struct Bitmap {
     groups: Vec<u16>,
     supers: Vec<u32>,
     /// Bit per word in which `LONG_BLOCKS` free blocks begin, and how many are set.
-    long: Vec<u64>,
+    long: SparseBits,
     long_words: u64,
     blocks: u64,
     free: u64,
+    /// Where the zone ends.
+    zone_end: u64,
     /// Where the next search for a long run begins, and for a short one.
     cursor: u64,
     short_cursor: u64,
@@ -111,13 +115,11 @@ impl Bitmap {
             words: vec![0; words],
             groups: vec![GROUP_BLOCKS as u16; blocks.div_ceil(GROUP_BLOCKS) as usize],
             supers: vec![SUPER_BLOCKS as u32; blocks.div_ceil(SUPER_BLOCKS) as usize],
-            long: (0..words as u64)
-                .step_by(WORD_BITS as usize)
-                .map(|first| ones(words as u64 - first))
-                .collect(),
+            long: SparseBits::all_below(words as u64),
             long_words: words as u64,
             blocks,
             free: blocks,
+            zone_end: blocks,
             cursor: taken,
             short_cursor: taken,
             away_cursor: 0,
@@ -161,7 +163,8 @@ impl Bitmap {
 
     /// Bytes allocated.
     pub(crate) fn bytes(&self) -> usize {
-        (self.words.capacity() + self.long.capacity()) * size_of::<u64>()
+        self.words.capacity() * size_of::<u64>()
+            + self.long.bytes()
             + self.groups.capacity() * size_of::<u16>()
             + self.supers.capacity() * size_of::<u32>()
             + self.trimmed.bytes()
@@ -224,11 +227,8 @@ impl Bitmap {
         for word in (at / WORD_BITS).saturating_sub(1)..at / WORD_BITS + 1 {
             // Taking makes no long run, and freeing ends none.
             let was_long = self.begins_long(word);
-            if was_long == (change <= 0)
-                && was_long != (self.long_starts(word) != 0)
-                && let Some(bits) = self.long.get_mut((word / WORD_BITS) as usize)
-            {
-                *bits ^= 1 << (word % WORD_BITS);
+            if was_long == (change <= 0) && was_long != (self.long_starts(word) != 0) {
+                self.long.toggle(word);
                 self.long_words = if was_long { self.long_words - 1 } else { self.long_words + 1 };
                 if word * WORD_BITS < self.front {
                     self.front_long_words =
@@ -259,7 +259,7 @@ impl Bitmap {
 
     #[inline]
     fn begins_long(&self, word: u64) -> bool {
-        self.long.get((word / WORD_BITS) as usize).is_some_and(|bits| bits >> (word % WORD_BITS) & 1 == 1)
+        self.long.contains(word)
     }
 
     /// The blocks from `at` on that are free, 64 of them; none past the end.
@@ -286,6 +286,11 @@ impl Bitmap {
             return self.take_front(want).or_else(|| self.take_back(want));
         }
         self.take_long(want).or_else(|| self.take_best(want, SearchScope::Anywhere))
+    }
+
+    /// Makes the first `blocks` the zone.
+    pub(crate) fn set_zone(&mut self, blocks: u64) {
+        self.zone_end = blocks.min(self.blocks);
     }
 
     pub(crate) fn keep_clear(&mut self, stretch: Range<u64>) {
@@ -407,17 +412,12 @@ impl Bitmap {
         let mut at = range.start;
         while at < range.end {
             let word = at / WORD_BITS;
-            let starts = self.long_starts(at / WORD_BITS) >> (at % WORD_BITS);
+            let starts = self.long_starts(word) >> (at % WORD_BITS);
             if starts != 0 {
                 return Some(at + u64::from(starts.trailing_zeros())).filter(|start| *start < range.end);
             }
 
-            let ahead = self.long.get((word / WORD_BITS) as usize)? >> (word % WORD_BITS) >> 1;
-            let next_word = match ahead {
-                0 => (word + 1).next_multiple_of(WORD_BITS),
-                _ => word + 1 + u64::from(ahead.trailing_zeros()),
-            };
-            at = next_word * WORD_BITS;
+            at = self.long.next_from(word + 1)? * WORD_BITS;
         }
         None
     }
@@ -437,34 +437,49 @@ impl Bitmap {
         self.take_best(want, SearchScope::Holes).or_else(|| self.take(want))
     }
 
-    /// Takes up to `want` blocks of the next long run, if there is one.
+    /// Takes the zone's next short run that has `least` blocks, or else the longest one that a search meets.
+    pub(crate) fn take_short_in_zone(&mut self, least: u64) -> Option<Extent> {
+        let mut run = self.take_best_below(self.zone_end, least, SearchScope::Holes)?;
+        run.len += self.take_at(run.end(), LONG_BLOCKS.saturating_sub(run.len));
+
+        self.short_cursor = run.end();
+        Some(run)
+    }
+
+    /// Takes up to `want` blocks of a long run, if there is one: the zone's next, or else the lowest.
     pub(crate) fn take_long(&mut self, want: u64) -> Option<Extent> {
-        if self.long_words == 0 || want == 0 {
-            return None;
-        }
+        self.take_long_in_zone(want).or_else(|| self.take_long_from(self.zone_end, want))
+    }
 
-        // The bits of `long` from the cursor's on, once round.
-        let from = self.cursor / WORD_BITS;
-        let at = (from / WORD_BITS) as usize;
-        let ahead = self.long.get(at).map_or(0, |bits| bits & u64::MAX << (from % WORD_BITS));
-        let others = (at + 1..self.long.len()).chain(0..=at).filter_map(|at| Some((at, *self.long.get(at)?)));
-        let (at, bits) = std::iter::once((at, ahead)).chain(others).find(|(_, bits)| *bits != 0)?;
+    /// Takes up to `want` blocks of the next long run that begins in the zone.
+    pub(crate) fn take_long_in_zone(&mut self, want: u64) -> Option<Extent> {
+        let from = self.cursor - self.cursor % WORD_BITS;
+        let start = self.long_in(from..self.zone_end).or_else(|| self.long_in(0..from.min(self.zone_end)))?;
+        let in_zone = (self.zone_end - start).max(LONG_BLOCKS);
+        let run = self.claim(Extent { start, len: self.free_run(start, want.min(in_zone)) })?;
 
-        let word = at as u64 * WORD_BITS + u64::from(bits.trailing_zeros());
-        let start = word * WORD_BITS + u64::from(self.long_starts(word).trailing_zeros());
-        let run = self.claim(Extent { start, len: self.free_run(start, want) })?;
         self.cursor = run.end();
         Some(run)
     }
 
+    /// Takes up to `want` blocks of the lowest long run from block `first` on.
+    pub(crate) fn take_long_from(&mut self, first: u64, want: u64) -> Option<Extent> {
+        let start = self.long_in(first..self.blocks)?;
+        self.claim(Extent { start, len: self.free_run(start, want) })
+    }
+
     /// Takes the first run of `want` blocks, else the longest met within the search's bound.
     fn take_best(&mut self, want: u64, scope: SearchScope) -> Option<Extent> {
+        self.take_best_below(self.blocks, want, scope)
+    }
+
+    fn take_best_below(&mut self, limit: u64, want: u64, scope: SearchScope) -> Option<Extent> {
         if self.free == 0 || want == 0 {
             return None;
         }
-        let first = self.short_cursor.min(self.blocks);
+        let first = self.short_cursor.min(limit);
         let mut search = RunSearch { want, scope, best: Extent::default(), budget: SCAN_STEPS_MAX };
-        let end = self.scan(first..self.blocks, &mut search).or_else(|| self.scan(0..first, &mut search));
+        let end = self.scan(first..limit, &mut search).or_else(|| self.scan(0..first, &mut search));
         let RunSearch { best, .. } = search;
         self.short_cursor = if best.len > 0 { best.end() } else { end.unwrap_or(first) };
         self.claim(best)

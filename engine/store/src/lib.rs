@@ -13,7 +13,7 @@
 //! |---|---|
 //! | what callers see; start here | `types` |
 //! | the store at work | `slice` |
-//! | its structures in memory | `alloc`, `log`, `removals`, `lists`, `slot_set` |
+//! | its structures in memory | `alloc`, `home`, `log`, `removals`, `lists`, `slot_set`, `sparse_bits` |
 //! | stored layouts | `superblock`, `commit`, `page`, `parity_map`, `inline_parity`, `ssd`, `catalog`, `journal_map` |
 //! | damage | `exposure`, `anchor`, `gap`, `parity`, `spare` |
 //! | offline tools | `check`, `label`, `walk` |
@@ -31,6 +31,7 @@ mod exposure;
 mod fingerprint;
 mod gap;
 pub mod generation;
+mod home;
 mod inline_parity;
 mod joined;
 mod journal_map;
@@ -50,6 +51,7 @@ mod shard_state;
 mod slice;
 mod slot_set;
 mod spare;
+mod sparse_bits;
 pub mod ssd;
 pub mod superblock;
 mod trimmed;

@@ -59,6 +59,7 @@ fn a_slow_move_does_not_undo_a_write_that_has_come_to_the_same_place() {
         let (env, store) = &mut slice_that_reuses_blocks_at_once();
         for block in (0..32).rev() {
             write(env, store, object(1, 0), block, 1);
+            write_between(env, store);
         }
         store.read(0, object(1, 0), 0, 32).unwrap();
         settle(env, store);
@@ -86,10 +87,12 @@ fn a_slow_move_does_not_undo_a_write_that_has_come_to_the_same_place() {
 #[cfg(feature = "planted")]
 #[test]
 fn a_slow_scan_does_not_undo_a_write_that_is_about_to_come_to_the_same_place() {
+    let mut was_kept = false;
     for last in 3..8 {
         let (env, store) = &mut slice_that_reuses_blocks_at_once();
         for block in (0..32).rev() {
             write(env, store, object(1, 0), block, 1);
+            write_between(env, store);
         }
         store.read(0, object(1, 0), 0, 32).unwrap();
         store.flush(env);
@@ -101,12 +104,14 @@ fn a_slow_scan_does_not_undo_a_write_that_is_about_to_come_to_the_same_place() {
         while let Some((token, result, op)) = env.complete() {
             store.on_event(env, token, result, op);
         }
+        was_kept |= store.has_scanned();
         store.rewrite_scanned(env, 1);
         settle(env, store);
 
         store.read(0, object(1, 0), 0, 1).unwrap();
         assert_eq!(await_read(env, store), last);
     }
+    assert!(was_kept, "no scan has found the object scattered");
 }
 
 #[test]

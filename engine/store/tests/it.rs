@@ -17,6 +17,7 @@ mod figures;
 mod flushes;
 mod full;
 mod groups;
+mod homes;
 mod journal;
 mod large;
 mod listing;

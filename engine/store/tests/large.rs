@@ -15,6 +15,7 @@ fn slice_from(env: &mut TestEnv, first: u64) -> SliceGeometry {
     geometry
 }
 
+/// The log keeps to the first fifth of a slice that is almost empty, so `first` has to lie there.
 fn works_from(disk: u64, first: u64) {
     let mut env = TestEnv::new(disk, DiskKind::default(), first);
     let geometry = slice_from(&mut env, first);
@@ -43,13 +44,13 @@ fn works_from(disk: u64, first: u64) {
 
 #[test]
 fn past_4_gib() {
-    works_from(8 << 30, (4u64 << 30) / B as u64 - 700);
+    works_from(24 << 30, (4u64 << 30) / B as u64 - 700);
 }
 
 #[test]
 fn past_16_tib_and_two_to_the_32_blocks() {
     // 2^32 blocks of 4 KiB are 16 TiB: start just below, end above.
-    works_from(20 << 40, (1 << 32) - 700);
+    works_from(81 << 40, (1 << 32) - 700);
 }
 
 #[test]

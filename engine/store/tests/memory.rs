@@ -110,15 +110,15 @@ fn with_500_gib_on_a_slice_a_read_reads_one_block_and_a_write_none() {
 }
 
 #[test]
-fn memory_for_a_terabyte_in_order_and_scattered() {
+fn memory_for_a_terabyte_in_order_and_overwritten() {
     const OBJECTS: u64 = 48_000;
     let mut large = Large::new(OBJECTS, 32, StoreOptions::default());
     large.reopen(StoreOptions::default());
     let ordered = large.gb_per_tb();
     large.write(1, (0..OBJECTS * 16).map(|i| (i % OBJECTS, (i / OBJECTS * 2) as u32)));
-    let scattered = large.gb_per_tb();
-    println!("{ordered:.2} GB per TB in order, {scattered:.2} scattered");
-    assert!(ordered <= 1.5 && scattered <= 2.5 && scattered > 1.4 * ordered);
+    let overwritten = large.gb_per_tb();
+    println!("{ordered:.2} GB per TB in order, {overwritten:.2} overwritten");
+    assert!(ordered <= 1.5 && overwritten <= 1.8 && overwritten > 1.15 * ordered);
 }
 
 #[test]

@@ -1,9 +1,8 @@
 //! Order on the device: reads that are joined, objects that are written again, free space that stays in long runs.
+use crate::common::aging::Aging;
 use crate::common::*;
 use engine_store::*;
 use wire::*;
-
-const MIB: f64 = (1 << 20) as f64;
 
 pub fn slice(mib: u64, options: StoreOptions) -> (TestEnv, SliceGeometry, SliceStore) {
     let mut env = TestEnv::new(mib << 20, DiskKind::default(), mib);
@@ -103,7 +102,10 @@ fn putting_quiet_objects_in_order_keeps_to_its_daily_budget() {
 fn a_layer_that_has_every_other_block_is_put_in_order() {
     let (mut env, _, mut store) = slice(64, StoreOptions::default());
     let o = object(1, 1).in_layer(Layer(1));
-    (0..16).rev().for_each(|half| write_now(&mut env, &mut store, o, 1, 2 * half, &[7]).unwrap());
+    for half in (0..16).rev() {
+        write_now(&mut env, &mut store, o, 1, 2 * half, &[7]).unwrap();
+        write_between(&mut env, &mut store);
+    }
     (0..16).for_each(|half| assert_eq!(read_now(&mut env, &mut store, o, 2 * half, 1), Ok(vec![7])));
     assert_eq!(move_all(&mut env, &mut store), 16);
 }
@@ -170,12 +172,13 @@ fn a_scan_has_its_stack_put_in_order_and_a_write_meanwhile_stays() {
 }
 
 #[test]
-fn one_overwritten_block_is_no_reason_to_write_an_object_again() {
+fn only_more_than_four_device_reads_are_a_reason_to_write_an_object_again() {
     let (mut env, _, mut store) = slice(64, StoreOptions::default());
     write_now(&mut env, &mut store, object(1, 1), 1, 0, &[5; 32]).unwrap();
-    for (block, moved) in [(7, 0), (20, 32)] {
+    for (block, reads, moved) in [(7, 2, 0), (20, 3, 0), (12, 4, 0), (28, 5, 32)] {
+        write_between(&mut env, &mut store);
         write_now(&mut env, &mut store, object(1, 1), 2, block, &[5]).unwrap();
-        device_reads(&mut env, &mut store, object(1, 1), &[5; 32]);
+        assert_eq!(device_reads(&mut env, &mut store, object(1, 1), &[5; 32]), reads);
         assert_eq!(move_all(&mut env, &mut store), moved);
     }
 }
@@ -232,73 +235,6 @@ fn a_move_that_finds_the_file_system_full_is_given_up() {
     assert_eq!(device_reads(&mut env, &mut store, object(1, 1), &values), 32);
 }
 
-/// A slice of 256 MiB of zeroes, which the test's disk need not keep.
-struct Aging {
-    env: TestEnv,
-    store: SliceStore,
-    objects: u64,
-}
-
-impl Aging {
-    fn new() -> Self {
-        let mut env = TestEnv::new(256 << 20, DiskKind { reorder: false, ..DiskKind::default() }, 1);
-        env.drop_data = true;
-        let geometry = prepare(&mut env);
-        Self { store: open(&mut env, geometry), env, objects: 0 }
-    }
-
-    /// Makes writes of this many blocks, at that depth; returns the device writes for each MiB.
-    fn write(&mut self, blocks: usize, depth: usize, places: Vec<(u64, u32)>) -> f64 {
-        let (buf, crcs) = data(&mut self.env, &vec![0; blocks]);
-        let before = self.env.writes;
-        for batch in places.chunks(depth) {
-            for (index, block) in batch {
-                let (o, bufs) = (object(1, *index), std::slice::from_ref(&buf));
-                while let Err(error) = self.store.write(&mut self.env, 0, o, version(1), *block, bufs, &crcs)
-                {
-                    assert_eq!(error, StoreError::Busy);
-                    settle(&mut self.env, &mut self.store);
-                }
-            }
-            settle(&mut self.env, &mut self.store);
-        }
-        (self.env.writes - before) as f64 * MIB / (places.len() * blocks * B) as f64
-    }
-
-    fn fill(&mut self, percent: u64) {
-        let from = std::mem::replace(&mut self.objects, 2048 * percent / 100);
-        self.write(32, 8, (from..self.objects).map(|index| (index, 0)).collect());
-    }
-
-    fn overwrite_at_random(&mut self, times: u64) -> f64 {
-        let place = |_| (self.env.below(self.objects), self.env.below(32) as u32);
-        let places = (0..times * self.objects * 32).map(place).collect();
-        self.write(1, 32, places)
-    }
-
-    fn overwrite_in_order(&mut self) -> f64 {
-        self.write(32, 8, (0..self.objects).map(|index| (index, 0)).collect())
-    }
-
-    /// Device reads for each MiB.
-    fn read(&mut self) -> f64 {
-        let before = self.env.reads;
-        for index in 0..self.objects {
-            self.store.read(0, object(1, index), 0, 32).unwrap();
-            assert!(matches!(
-                settle(&mut self.env, &mut self.store)[..],
-                [StoreEvent::Read { result: Ok(_), .. }]
-            ));
-        }
-        (self.env.reads - before) as f64 * 8.0 / self.objects as f64
-    }
-
-    /// Blocks moved, to those stored.
-    fn move_all(&mut self) -> f64 {
-        move_all(&mut self.env, &mut self.store) as f64 / (self.objects * 32) as f64
-    }
-}
-
 #[test]
 fn large_writes_stay_whole_on_a_full_slice_that_is_overwritten_at_random() {
     let mut slice = Aging::new();
@@ -314,8 +250,9 @@ fn large_writes_stay_whole_on_a_full_slice_that_is_overwritten_at_random() {
 }
 
 #[test]
-fn order_comes_back_on_a_slice_that_has_aged_while_it_filled() {
-    let mut slice = Aging::new();
+fn a_slice_that_has_aged_while_it_filled_is_cleared_when_it_is_idle_and_not_by_a_scan() {
+    let defrag = DefragOptions { after_s: 1, daily_percent: 1000 };
+    let mut slice = Aging::with(StoreOptions { defrag, ..StoreOptions::default() });
     for percent in [25, 45, 65, 85] {
         slice.fill(percent);
         println!(
@@ -324,12 +261,14 @@ fn order_comes_back_on_a_slice_that_has_aged_while_it_filled() {
         );
     }
     let first = slice.read();
-    let moved = slice.move_all();
+    assert!(slice.move_all() <= 0.1);
+
+    let moved = idle(&mut slice.env, &mut slice.store, 5) as f64 / (slice.objects * 32) as f64;
     let (second, large) = (slice.read(), slice.overwrite_in_order());
     println!(
         "device reads for each MiB: {first:.0}, then {second:.0}; moved {moved:.1} times; {large:.0} large writes"
     );
-    assert!(first > 100.0 && second <= 12.0 && large <= 16.0 && moved <= 4.0);
+    assert!(first > 100.0 && second <= 16.0 && large <= 16.0 && moved <= 4.0);
     assert!(check_disk(&slice.env).findings.is_empty());
 }
 

@@ -320,7 +320,10 @@ fn changes_are_noted_in_blocks_of_the_whole_object_until_one_is_undone() {
 fn a_scattered_shard_is_put_in_order_but_not_beside_a_tentative_state() {
     let mut slice = Slice::new(64 << 20, StoreOptions::default());
     slice.write(0, [0, 1], u32::MAX).unwrap();
-    (1..9).for_each(|counter| slice.write(0, [counter, counter + 1], 1 << (15 + 2 * counter)).unwrap());
+    for counter in 1..9 {
+        slice.write(0, [counter, counter + 1], 1 << (15 + 2 * counter)).unwrap();
+        write_between(&mut slice.env, &mut slice.store);
+    }
     let scan = |slice: &mut Slice| read_now(&mut slice.env, &mut slice.store, object(1, 0), 16, 16).unwrap();
     let values = scan(&mut slice);
     assert_eq!(move_all(&mut slice.env, &mut slice.store), 0);
@@ -340,7 +343,8 @@ fn a_scattered_shard_is_put_in_order_but_not_beside_a_tentative_state() {
     let states = slice.store.shard_states(object(1, 0));
     slice.cut();
     assert_eq!((slice.store.shard_states(object(1, 0)), scan(&mut slice)), (states, values));
-    assert_eq!(check_disk(&slice.env).slices[0].pieces, 1);
+    let between = 16;
+    assert_eq!(check_disk(&slice.env).slices[0].pieces, 1 + between);
 }
 
 #[test]

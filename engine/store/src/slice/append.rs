@@ -3,7 +3,7 @@
 //! `flush` seals the commit being built and submits it: usually one device write, commit block first and data after it.
 //! While enough commits are in flight the next one keeps filling, so batches grow with load by themselves.
 //!
-//! On a full slice the data goes into holes, so a commit has many pieces. A drive with a volatile cache takes those into its cache, and
+//! On a crowded slice the data goes into holes (`placing`), so a commit has many pieces. A drive with a volatile cache takes those into its cache, and
 //! one flush makes them durable together.
 
 use reactor::{DiskError, DiskOp, Env, IoBuf};
@@ -91,10 +91,10 @@ impl SliceStore {
             return Ok(());
         }
 
-        let avoids_long_runs = self.long_runs_are_scarce();
-        let goes_to_back = self.is_on_hard_disk() && self.route_to_back(slot, block, total);
-        if !avoids_long_runs && !goes_to_back && self.log.head().len < total {
-            self.renew_head(total);
+        let is_on_hard_disk = self.is_on_hard_disk();
+        let goes_to_back = is_on_hard_disk && self.route_to_back(slot, block, total);
+        if is_on_hard_disk && !goes_to_back {
+            self.lengthen_head(total);
         }
 
         let mut left = total;
@@ -105,10 +105,10 @@ impl SliceStore {
                 if place.len == 0 {
                     let apart = if goes_to_back {
                         self.space.take_back(left)
-                    } else if avoids_long_runs {
-                        self.take_apart(slot, block + (total - left) as usize, left)
-                    } else {
+                    } else if is_on_hard_disk {
                         None
+                    } else {
+                        self.take_apart(slot, block + (total - left) as usize, left)
                     };
                     place = apart.map_or_else(|| self.take_from_head(left), Ok)?;
                     if self.objects.has_bands()
@@ -144,8 +144,7 @@ impl SliceStore {
     /// Seals the commit being built, if there is one: from now on the next commit's place is fixed.
     pub(crate) fn seal_commit(&mut self) {
         let Some(commit) = self.log.building() else { return };
-        let least =
-            if self.long_runs_are_scarce() { 1 } else { (1 + commit.data_blocks()).min(EXTENT_LEFT_MAX) };
+        let least = if self.is_crowded() { 1 } else { (1 + commit.data_blocks()).min(EXTENT_LEFT_MAX) };
 
         if self.refill_head(least).is_err() {
             return;

@@ -76,11 +76,24 @@ impl SliceStore {
         }
 
         let near = other.saturating_sub(gap)..other + gap + 1;
-        self.space.take_outside(near, least).or_else(|| self.take_extent(least))
+        let long = if self.is_crowded() {
+            self.space.take_long_from(near.end, self.extent_blocks(least))
+        } else {
+            None
+        };
+        long.or_else(|| self.space.take_outside(near, least)).or_else(|| self.take_extent(least))
+    }
+
+    /// Gives the head `least` blocks, if it has fewer and they can be found.
+    #[inline]
+    pub(crate) fn lengthen_head(&mut self, least: u64) {
+        if self.log.head().len < least {
+            self.renew_head(least);
+        }
     }
 
     /// Moves a head that is too short to an extent of `least` blocks, or else to any longer one. It stays if none is found.
-    pub(crate) fn renew_head(&mut self, least: u64) {
+    fn renew_head(&mut self, least: u64) {
         let Some(found) = self.take_lane(least, self.log.other_lane().start) else { return };
 
         let is_better = found.len > self.log.head().len;

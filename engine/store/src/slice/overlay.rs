@@ -135,6 +135,15 @@ impl Overlays {
         self.frozen.changes(slot, wanted).chain(self.active.changes(slot, wanted))
     }
 
+    /// The blocks of an object that either generation changes.
+    #[inline]
+    pub(crate) fn changed_mask(&self, slot: u32) -> u32 {
+        self.newest_first()
+            .iter()
+            .filter_map(|overlay| overlay.head(slot))
+            .fold(0, |all, head| all | head.mask)
+    }
+
     /// Superseded blocks that only a checkpoint frees.
     #[inline]
     pub(crate) fn unsettled(&self) -> u64 {

@@ -1,6 +1,7 @@
 //! A disk in memory whose power can be cut, and an environment around it.
 #![allow(dead_code, missing_docs, clippy::unwrap_used, clippy::expect_used)]
 
+pub mod aging;
 pub mod coded;
 pub mod model;
 
@@ -95,6 +96,8 @@ pub struct TestEnv {
     pub queue_max: usize,
     /// Forget blocks of data, keep those of the format: for sizes that memory does not hold.
     pub drop_data: bool,
+    /// With `drop_data`, whether each of the first blocks has ever been written.
+    pub touched: Vec<bool>,
     pub writes: u64,
     pub reads: u64,
     pub bytes_written: u64,
@@ -134,6 +137,7 @@ impl TestEnv {
             writes_left: None,
             queue_max: 4096,
             drop_data: false,
+            touched: Vec::new(),
             writes: 0,
             reads: 0,
             bytes_written: 0,
@@ -162,6 +166,10 @@ impl TestEnv {
             .iter()
             .map(|(block, bytes)| (*block, &**bytes))
             .filter(move |(_, bytes)| bytes.starts_with(magic))
+    }
+
+    pub fn reseed(&mut self, seed: u64) {
+        self.rng = seed;
     }
 
     pub fn below(&mut self, n: u64) -> u64 {
@@ -305,6 +313,9 @@ impl TestEnv {
                 if self.drop_data {
                     let chunks = bufs.iter().flat_map(|b| b.as_slice().chunks(B));
                     for (block, bytes) in (*offset / B as u64..).zip(chunks) {
+                        if let Some(is_touched) = self.touched.get_mut(block as usize) {
+                            *is_touched = true;
+                        }
                         if bytes.starts_with(b"DRY") {
                             self.stable.insert(block, bytes.into());
                         } else {
@@ -561,6 +572,14 @@ pub fn move_all(env: &mut TestEnv, store: &mut SliceStore) -> u64 {
         settle(env, store);
     }
     (store.stats().moved_bytes - before) / B as u64
+}
+
+/// Fills some blocks of both lanes of the log, so that the writes before and after it are not fetched by one device read.
+pub fn write_between(env: &mut TestEnv, store: &mut SliceStore) {
+    for _lane in 0..2 {
+        let fresh = object(9, env.writes);
+        write_now(env, store, fresh, 1, 0, &[1, 2]).unwrap();
+    }
 }
 
 /// The same on a hard disk, where objects wait for their holes.

@@ -67,6 +67,11 @@ impl Defrag {
         self.is_active
     }
 
+    /// Gives a candidate back, for when there is a place for it.
+    pub(crate) fn postpone(&mut self, slot: u32) {
+        self.candidates.insert(slot);
+    }
+
     /// Stops until the next second.
     pub(crate) fn pause(&mut self) {
         self.is_active = false;

@@ -7,8 +7,8 @@
 //! A shard is not moved while it has a tentative state.
 //!
 //! What is *read in order and found scattered* is written again in order, from the read's own buffer if possible (`scanned`), and so is
-//! what has gone quiet (`defrag`). When long runs are wanted and too few are left, a stretch of the slice is *cleared*: its stray blocks
-//! go into holes elsewhere.
+//! what has gone quiet (`defrag`). When large writes or quiet objects want long runs and too few are left, a stretch of the slice is *cleared*:
+//! its strays go into holes elsewhere. A scan never starts that, as it would move more than it has read.
 //!
 //! On a hard disk there are other reasons, and moves are made in batches (`write_back`).
 //!
@@ -34,16 +34,16 @@ use wire::layers::{blocks, runs};
 use wire::{BLOCK_BYTES, BlockCrcs, OBJECT_BLOCKS, ObjectId, block_crc};
 
 use crate::commit::Runs;
+use crate::home::home_of;
 use crate::page::{BlockRef, WHITEOUT, mask_where};
 use crate::planted::Bug;
 use crate::slice::device::queue::OpKind;
-use crate::slice::placing::home_of;
 use crate::slice::store::SliceStore;
 use crate::types::{MOVES_MAX, StoreError};
 use defrag::Defrag;
 use front::FrontState;
 use scanned::ScannedObject;
-use scans::{ScanDetector, is_scattered, pieces_of};
+use scans::{ScanDetector, is_scattered, reads_of};
 use stack_order::StackTop;
 use write_back::{BATCH_OBJECTS, WriteBack};
 
@@ -65,6 +65,13 @@ pub(crate) enum MoveTarget {
     /// Side by side.
     InOrder,
     Holes,
+}
+
+/// A move that would put an object or a stack in order.
+struct PlannedMove {
+    sources: Vec<(ObjectId, u32)>,
+    /// The device reads that its blocks take now.
+    reads: u32,
 }
 
 struct Move {
@@ -191,13 +198,6 @@ impl Moves {
     pub(crate) fn tick(&mut self) {
         self.clearing.pause_s = self.clearing.pause_s.saturating_sub(1);
         self.write_back.resume();
-    }
-
-    /// A client reads an object from block `first` on, and its blocks lie at `found`. Returns whether it is scattered.
-    #[inline(always)]
-    pub(crate) fn note_read(&mut self, slot: u32, first: u32, found: &[BlockRef]) -> bool {
-        self.defrag.note_read();
-        self.scans.note_read(slot, first, found)
     }
 
     /// Drops the buffers of scans, before commits are submitted.
@@ -355,16 +355,31 @@ impl SliceStore {
             return Some(self.clear_step(slot));
         }
 
-        // Large writes get long runs first.
-        self.moves.wants_long_run = false;
+        let wants_long_run = std::mem::take(&mut self.moves.wants_long_run);
         if self.lacks_long_runs() {
-            self.begin_clearing();
+            self.moves.scans.forget_scattered();
+            if wants_long_run || self.quiet_object_wants_long_run() {
+                self.begin_clearing();
+            }
             return Some(SCAN_COST_BYTES);
         }
         self.moves.clearing.cleared = 0;
 
         let slot = self.moves.scans.take_scattered().or_else(|| self.next_quiet());
-        Some(slot.and_then(|slot| self.put_in_order(slot)).unwrap_or(SCAN_COST_BYTES))
+        let planned = slot.and_then(|slot| self.plan_move(slot));
+        let cost = planned.and_then(|PlannedMove { sources, reads }| {
+            self.begin_move_from(sources, MoveTarget::InOrder, reads + 1)
+        });
+        Some(cost.unwrap_or(SCAN_COST_BYTES))
+    }
+
+    /// Examines the next quiet object. It stays a candidate if it has to be put in order.
+    fn quiet_object_wants_long_run(&mut self) -> bool {
+        let scattered = self.next_quiet().filter(|slot| self.plan_move(*slot).is_some());
+        if let Some(slot) = scattered {
+            self.moves.defrag.postpone(slot);
+        }
+        scattered.is_some()
     }
 
     /// Whether the long runs that are left are for large writes alone.
@@ -377,27 +392,25 @@ impl SliceStore {
         if self.objects.index().is_coded(slot) { self.own_mask(slot) } else { self.data_mask(object) }
     }
 
-    fn put_in_order(&mut self, slot: u32) -> Option<u64> {
+    /// What it takes to put an object in order, with its stack. `None` if that is not needed, or not possible now.
+    fn plan_move(&self, slot: u32) -> Option<PlannedMove> {
         let object = self.objects.index().object(slot)?;
         if self.objects.index().tags().is_tentative(slot) {
             return None;
         }
 
         if self.is_in_stack(slot, object) {
-            return self.put_stack_in_order(object);
+            return self.plan_stack_move(object);
         }
 
         let mask = self.stored_mask(slot, object);
         // Without the object's map in memory, the read that has found it scattered is believed.
-        let pieces = self.blocks_of(slot).map_or(mask.count_ones(), |blocks| pieces_of(&blocks));
-        if !is_scattered(mask.count_ones(), pieces) && !self.is_misplaced(slot) {
-            return None;
-        }
-
-        self.begin_move(object, mask, MoveTarget::InOrder, pieces + 1)
+        let reads = self.blocks_of(slot).map_or(mask.count_ones(), |blocks| reads_of(&blocks));
+        let is_needed = is_scattered(mask.count_ones(), reads) || self.is_misplaced(slot);
+        is_needed.then(|| PlannedMove { sources: vec![(object, mask)], reads })
     }
 
-    fn put_stack_in_order(&mut self, stack: ObjectId) -> Option<u64> {
+    fn plan_stack_move(&self, stack: ObjectId) -> Option<PlannedMove> {
         // Each of its objects may ask for that.
         if self.moves.has_stack(stack) {
             return None;
@@ -405,22 +418,15 @@ impl SliceStore {
 
         let StackTop { sources, places } = self.stack_top(stack)?;
         let blocks = sources.iter().map(|(_, mask)| mask.count_ones()).sum();
-        let pieces = pieces_of(&places);
-        if !is_scattered(blocks, pieces) {
-            return None;
-        }
-
-        self.begin_move_from(sources, MoveTarget::InOrder, pieces + 1)
+        let reads = reads_of(&places);
+        is_scattered(blocks, reads).then_some(PlannedMove { sources, reads })
     }
 
     fn begin_clearing(&mut self) {
         match self.moves.clearing.begin(self.device.blocks(), self.space.free_blocks()) {
             Some(stretch) => self.space.keep_clear(stretch),
-            None => {
-                // Without long runs nothing can be put in order.
-                self.moves.scans.forget_scattered();
-                self.moves.defrag.pause();
-            }
+            // Without long runs nothing can be put in order.
+            None => self.moves.defrag.pause(),
         }
     }
 
@@ -455,7 +461,7 @@ impl SliceStore {
             return 0;
         }
 
-        let home = home_of(&found).unwrap_or_default();
+        let home = home_of(&found.map(|block| block.addr)).unwrap_or_default();
         mask_where(&found, |block| is_inside(block) && !home.contains(&block.addr))
     }
 

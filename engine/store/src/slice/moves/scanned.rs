@@ -13,7 +13,7 @@ use wire::layers::blocks;
 use wire::{BLOCK_BYTES, OBJECT_BLOCKS, ObjectId, block_crc};
 
 use super::MoveTarget;
-use super::scans::{is_scattered, pieces_of};
+use super::scans::{is_scattered, reads_of};
 use super::stack_order::StackTop;
 use crate::page::BlockRef;
 use crate::planted::Bug;
@@ -82,7 +82,7 @@ impl SliceStore {
 
         let top = self.stack_top(object)?;
         let mask = top.mask();
-        if !scanned.covers(&top) || !is_scattered(mask.count_ones(), pieces_of(&top.places)) {
+        if !scanned.covers(&top) || !is_scattered(mask.count_ones(), reads_of(&top.places)) {
             return None;
         }
 

@@ -1,13 +1,18 @@
 //! Notices objects that are read in order and lie scattered, so that `moves` can write them again in order.
 
+use wire::OBJECT_BLOCKS;
+
 use crate::page::{BlockRef, WHITEOUT};
 use crate::slice::placing::LARGE_BLOCKS;
+use crate::slice::reads::fetch::GAP_BLOCKS_MAX;
+use crate::slice::store::SliceStore;
 use crate::slot_set::SlotSet;
 
 /// Objects that may be read in order at once, in small reads, and be noticed.
 const SCANS: usize = 16;
-/// Blocks are scattered when they lie in more than one piece for this many. One overwritten block does not make an object so.
-const BLOCKS_PER_PIECE_MIN: u32 = 8;
+/// Blocks are scattered when they take more than one device read for this many: an object when it takes more than four. A home with
+/// some strays does not make it so.
+const BLOCKS_PER_READ_MIN: u32 = 8;
 
 /// The runs that the blocks of data lie in.
 pub(crate) fn pieces_of(blocks: &[BlockRef]) -> u32 {
@@ -20,8 +25,20 @@ pub(crate) fn pieces_of(blocks: &[BlockRef]) -> u32 {
     pieces
 }
 
-pub(crate) fn is_scattered(blocks: u32, pieces: u32) -> bool {
-    u64::from(blocks) >= LARGE_BLOCKS && pieces * BLOCKS_PER_PIECE_MIN > blocks
+/// The device reads that fetch some blocks of an object together. Their order does not matter to that (`fetch`).
+pub(crate) fn reads_of(blocks: &[BlockRef]) -> u32 {
+    let mut addresses = [0; OBJECT_BLOCKS];
+    for (address, block) in addresses.iter_mut().zip(blocks) {
+        *address = block.addr;
+    }
+    addresses.sort_unstable();
+
+    let stored = &addresses[addresses.partition_point(|addr| *addr <= WHITEOUT)..];
+    stored.chunk_by(|lower, upper| upper - lower <= GAP_BLOCKS_MAX + 1).count() as u32
+}
+
+pub(crate) fn is_scattered(blocks: u32, reads: u32) -> bool {
+    u64::from(blocks) >= LARGE_BLOCKS && reads * BLOCKS_PER_READ_MIN > blocks
 }
 
 /// An object that is being read in order.
@@ -46,9 +63,9 @@ pub(crate) struct ScanDetector {
 }
 
 impl ScanDetector {
-    /// A range of an object is read, from block `first` on. Returns whether that shows the object to be scattered.
+    /// A range of an object is read, from block `first` on. Returns whether it is read in order, and lies in many pieces.
     #[inline]
-    pub(crate) fn note_read(&mut self, slot: u32, first: u32, found: &[BlockRef]) -> bool {
+    fn note_read(&mut self, slot: u32, first: u32, found: &[BlockRef]) -> bool {
         let scan = &mut self.scans[slot as usize % SCANS];
         // Reads of sectors meet a block twice, and those of a layer leave out what other layers have.
         if scan.slot != slot || first + 1 < scan.next_block {
@@ -68,10 +85,7 @@ impl ScanDetector {
             let pieces = std::mem::take(&mut scan.pieces);
             self.ordered_blocks += u64::from(blocks);
             self.ordered_pieces += u64::from(pieces);
-            if is_scattered(blocks, pieces) {
-                self.mark_scattered(slot);
-                return true;
-            }
+            return is_scattered(blocks, pieces);
         }
         false
     }
@@ -107,5 +121,26 @@ impl ScanDetector {
 
     pub(crate) fn bytes(&self) -> usize {
         self.scattered.bytes()
+    }
+}
+
+impl SliceStore {
+    /// A client reads an object from block `first` on, and its blocks lie at `found`. Returns whether it may have to be put in order.
+    #[inline(always)]
+    pub(crate) fn note_read(&mut self, slot: u32, first: u32, found: &[BlockRef]) -> bool {
+        self.moves.defrag.note_read();
+        if !self.moves.scans.note_read(slot, first, found) {
+            return false;
+        }
+
+        // Pieces are quicker to count than device reads, and never fewer. Only a large read shows which of them are fetched together,
+        // and a hard disk judges whole rows.
+        let can_judge = found.len() as u64 >= LARGE_BLOCKS && !self.is_on_hard_disk();
+        if can_judge && !is_scattered(found.len() as u32, reads_of(found)) {
+            return false;
+        }
+
+        self.moves.scans.mark_scattered(slot);
+        true
     }
 }

@@ -14,7 +14,7 @@ use crate::slice::store::SliceStore;
 
 /// Blocks that are read and thrown away to save a device read: each costs about a fifth of one. Commit blocks between the data
 /// of small writes are such gaps.
-const GAP_BLOCKS_MAX: u64 = 2;
+pub(crate) const GAP_BLOCKS_MAX: u64 = 2;
 /// Blocks of one device read: an object that was written block by block, with its commit blocks.
 const JOINED_BLOCKS_MAX: u64 = 2 * OBJECT_BLOCKS as u64;
 

@@ -12,7 +12,7 @@
 //! - No block is returned whose place was written while it was fetched.
 //! - No block is returned that does not match its checksum, except to a reader that has asked to verify it.
 
-mod fetch;
+pub(crate) mod fetch;
 mod layers;
 mod parked;
 
@@ -486,11 +486,13 @@ impl SliceStore {
         if let Some(slot) = slot
             && matches!(kind, ReadKind::Range | ReadKind::Layers)
             && read.retries == 0
-            && self.moves.note_read(slot, mask.trailing_zeros(), to.blocks())
+            && self.note_read(slot, mask.trailing_zeros(), to.blocks())
+            && let Some(read) = self.reads.table.get_mut(id as usize)
         {
             read.is_scattered = u64::from(to.count) >= LARGE_BLOCKS && !self.objects.index().is_coded(slot);
         }
 
+        let Some(read) = self.reads.table.get_mut(id as usize).or_bug() else { return };
         // A block that has failed its checksum is bad unless it has moved meanwhile.
         let bad = read.suspect.take().filter(|_| read.found.is_same(&to));
         std::mem::swap(&mut read.found, &mut to);
