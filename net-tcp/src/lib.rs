@@ -14,6 +14,8 @@
 mod aligned;
 mod congestion;
 mod conn;
+#[cfg(test)]
+mod cost;
 mod info;
 mod listener;
 mod op;

@@ -495,6 +495,22 @@ impl Receiver {
 }
 
 #[cfg(test)]
+impl Receiver {
+    /// Does what the kernel does with a receive: fills its pieces in order with at most `most` bytes.
+    pub(crate) fn fill_from(&self, from: &mut &[u8], most: usize) -> usize {
+        let mut done = 0;
+        for piece in &self.pieces {
+            let n = piece.iov_len.min(from.len()).min(most - done);
+            // SAFETY: the receiver says that this many bytes may be written there, and holds the memory.
+            unsafe { std::ptr::copy_nonoverlapping(from.as_ptr(), piece.iov_base.cast(), n) };
+            *from = &from[n..];
+            done += n;
+        }
+        done
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::records::RecordWriter;
@@ -515,19 +531,6 @@ mod tests {
         header.encode_into(&crcs, &mut bytes);
         bytes.extend_from_slice(&data);
         (bytes, data)
-    }
-
-    /// Does what the kernel does with a receive: fills its pieces in order with at most `most` bytes.
-    fn fill(receiver: &Receiver, from: &mut &[u8], most: usize) -> usize {
-        let mut done = 0;
-        for piece in &receiver.pieces {
-            let n = piece.iov_len.min(from.len()).min(most - done);
-            // SAFETY: the receiver says that this many bytes may be written there, and holds the memory.
-            unsafe { std::ptr::copy_nonoverlapping(from.as_ptr(), piece.iov_base.cast(), n) };
-            *from = &from[n..];
-            done += n;
-        }
-        done
     }
 
     /// A stream as records, and a receiver of those.
@@ -575,7 +578,7 @@ mod tests {
         let mut cuts = cuts.iter().cycle();
         while !rest.is_empty() {
             receiver.choose_targets();
-            let bytes = fill(&receiver, &mut rest, *cuts.next().unwrap());
+            let bytes = receiver.fill_from(&mut rest, *cuts.next().unwrap());
             let mut events = VecDeque::new();
             receiver.on_received(bytes, !rest.is_empty(), CONN, &mut events);
             assert_eq!(receiver.parse(&arena, CONN, &mut events), ParseOutcome::NeedsBytes);
@@ -622,7 +625,7 @@ mod tests {
             let mut stream = encrypted(&frame(FrameKind::Write, 1, 4096).0, &mut receiver);
             *at.get_mut(&mut stream) ^= 1u8 << bit;
             receiver.choose_targets();
-            receiver.on_received(fill(&receiver, &mut stream.as_slice(), usize::MAX), false, CONN, &mut events);
+            receiver.on_received(receiver.fill_from(&mut stream.as_slice(), usize::MAX), false, CONN, &mut events);
             let parsed = receiver.parse(&arena, CONN, &mut events);
             // A longer length waits for more, until the connection stalls.
             prop_assert!(events.is_empty() && (parsed != ParseOutcome::NeedsBytes || receiver.has_partial_frame()));
@@ -653,7 +656,7 @@ mod tests {
         while !rest.is_empty() && outcome == ParseOutcome::NeedsBytes {
             receiver.choose_targets();
             let in_place = if receiver.pieces.len() > 1 { receiver.pieces[0].iov_len } else { 0 };
-            let bytes = fill(&receiver, &mut rest, usize::MAX);
+            let bytes = receiver.fill_from(&mut rest, usize::MAX);
             streamed += bytes.saturating_sub(in_place);
             receiver.on_received(bytes, true, CONN, &mut events);
             outcome = receiver.parse(&arena, CONN, &mut events);
@@ -691,7 +694,7 @@ mod tests {
             let mut rest = stream.as_slice();
             while !rest.is_empty() {
                 receiver.choose_targets();
-                receiver.on_received(fill(&receiver, &mut rest, most), true, CONN, &mut VecDeque::new());
+                receiver.on_received(receiver.fill_from(&mut rest, most), true, CONN, &mut VecDeque::new());
                 receiver.parse(&arena, CONN, &mut VecDeque::new());
             }
             assert_eq!(receiver.stream.len(), size, "in receives of {most}");
@@ -708,7 +711,12 @@ mod tests {
         stream.extend(frame(FrameKind::Write, 1, 4096).0.repeat(8));
         receiver.is_unproven = true;
         receiver.choose_targets();
-        receiver.on_received(fill(&receiver, &mut stream.as_slice(), usize::MAX), false, CONN, &mut events);
+        receiver.on_received(
+            receiver.fill_from(&mut stream.as_slice(), usize::MAX),
+            false,
+            CONN,
+            &mut events,
+        );
         assert_eq!(receiver.parse(&arena, CONN, &mut events), ParseOutcome::Proved);
         receiver.is_unproven = false;
         receiver.decrypt(Cipher::new(&[1; 32]).unwrap());
@@ -725,7 +733,7 @@ mod tests {
         let (mut rest, mut events) = (stream.as_slice(), VecDeque::new());
         let refused = loop {
             receiver.choose_targets();
-            let bytes = fill(&receiver, &mut rest, 9000);
+            let bytes = receiver.fill_from(&mut rest, 9000);
             receiver.on_received(bytes, true, CONN, &mut events);
             match receiver.parse(&arena, CONN, &mut events) {
                 ParseOutcome::NeedsBytes if !rest.is_empty() => {}
@@ -748,7 +756,7 @@ mod tests {
             let (mut rest, mut events, mut offers) = (stream.as_slice(), VecDeque::new(), 0);
             while !rest.is_empty() {
                 receiver.choose_targets();
-                let bytes = fill(&receiver, &mut rest, 150);
+                let bytes = receiver.fill_from(&mut rest, 150);
                 receiver.on_received(bytes, true, CONN, &mut events);
                 while let ParseOutcome::Offered(offer) = receiver.parse(&arena, CONN, &mut events) {
                     assert_eq!(offer.request, 1);

@@ -375,6 +375,22 @@ impl Sender {
 }
 
 #[cfg(test)]
+impl Sender {
+    /// Does what the kernel does with the prepared send, and completes it.
+    pub(crate) fn drain_into(&mut self, socket: &mut Vec<u8>) {
+        let before = socket.len();
+        for piece in &self.pieces {
+            // SAFETY: the pieces of a send stay valid until `advance`.
+            socket.extend_from_slice(unsafe {
+                std::slice::from_raw_parts(piece.iov_base.cast(), piece.iov_len)
+            });
+        }
+
+        self.advance(socket.len() - before);
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use wire::{BlockCrcs, FrameKind, HEADER_BYTES, Header};
