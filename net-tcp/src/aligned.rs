@@ -7,9 +7,12 @@ use std::ops::{Deref, DerefMut, Range};
 
 const PAGE_BYTES: usize = 4096;
 /// Size of a connection's stream buffer at first: some fifteen frames of 4 KiB in one receive.
-pub(crate) const STREAM_BYTES: usize = 64 * 1024;
+///
+/// It is a little more than the longest encrypted record, which has 64 KiB and one byte. A receive that fills the buffer thus ends just
+/// behind a record, and little of the next one has to be moved to the front.
+pub(crate) const STREAM_BYTES: usize = 65 * 1024;
 /// A receive that fills the buffer doubles it, up to this: some sixty frames.
-pub(crate) const STREAM_BYTES_MAX: usize = 256 * 1024;
+pub(crate) const STREAM_BYTES_MAX: usize = 4 * STREAM_BYTES;
 
 #[derive(Default)]
 pub(crate) struct AlignedBytes {

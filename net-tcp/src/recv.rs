@@ -703,6 +703,34 @@ mod tests {
     }
 
     #[test]
+    fn a_receive_that_fills_the_stream_buffer_leaves_little_of_a_record_to_move() {
+        let arena = Arena::new(8 << 20).unwrap();
+        let mut receiver = Receiver::new(OfferPolicy::Decline);
+        receiver.decrypt(Cipher::new(&[1; 32]).unwrap());
+
+        let mut writer = RecordWriter::new(Cipher::new(&[1; 32]).unwrap());
+        let frame = frame(FrameKind::Write, 1, 4096).0;
+        let stream = frame.repeat(300);
+        let mut unsealed = stream.as_slice();
+        let mut records = Vec::new();
+        while !unsealed.is_empty() {
+            unsealed = &unsealed[writer.fill(unsealed.chunks(frame.len()))..];
+            records.extend_from_slice(writer.unsent());
+        }
+
+        let mut rest = records.as_slice();
+        while !rest.is_empty() {
+            receiver.choose_targets();
+            let bytes = receiver.fill_from(&mut rest, usize::MAX);
+            receiver.on_received(bytes, true, CONN, &mut VecDeque::new());
+            assert_eq!(receiver.parse(&arena, CONN, &mut VecDeque::new()), ParseOutcome::NeedsBytes);
+
+            let left = receiver.records.as_ref().unwrap().pending().len();
+            assert!(left < frame.len(), "{left} bytes are left of {}", receiver.stream.len());
+        }
+    }
+
+    #[test]
     fn a_frame_in_the_clear_right_behind_a_proof_is_not_delivered() {
         let (arena, mut receiver, mut events) =
             (Arena::new(1 << 20).unwrap(), Receiver::new(OfferPolicy::Decline), VecDeque::new());
