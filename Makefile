@@ -201,8 +201,8 @@ counts: release everything
 	$(BUILT)/guest run --filter beside_2000
 
 ## make bench: the one-core figures; writes target/bench/results.json. Before them the longest steps of a core that compares a
-## million objects or judges the health of 50 hosts, the time to place 100,000 PGs, and what `make counts` counts; after them the
-## cost of running without io_uring, and the figures of block devices, from the guest.
+## million objects or judges the health of 50 hosts, the time to place 100,000 PGs, what encryption adds, and what `make counts` counts;
+## after them the cost of running without io_uring, and the figures of block devices, from the guest.
 ## make bench AGAINST=REVISION [FLAGS="--runs 9 --only 1m"]: this build in turn with a former one.
 ## make bench OF=failover [FLAGS="--trials 50"]: the longest pause that a client sees when a node dies, hangs, is cut off, or stops.
 ## make bench OF=background [FLAGS="--rounds 3"]: what recovery and scrub cost clients.
@@ -232,6 +232,7 @@ bench: counts
 	$(CARGO) test --release -q -p engine --lib -- --ignored --nocapture a_million
 	$(CARGO) test --release -q -p engine-control --lib -- --ignored --nocapture turns_at_the_reference_cluster
 	$(CARGO) test --release -q -p placement --test layout -- --ignored --nocapture
+	$(CARGO) test --release -q -p net-tcp --lib -- --ignored --nocapture cost::
 	$(TARGET)/release/bench $(FLAGS)
 	$(TARGET)/release/bench --without-io-uring $(FLAGS)
 	$(BUILT)/guest run --filter figures --programs $(BUILT)/../release
