@@ -69,6 +69,18 @@ impl Cipher {
         let nonce = self.next_nonce()?;
         self.key.open_within(nonce, Aad::empty(), bytes, from..).ok().map(|plain| plain.len())
     }
+
+    /// Encrypts a message in place, and returns its tag.
+    pub fn seal_detached(&mut self, bytes: &mut [u8]) -> Option<[u8; TAG_BYTES]> {
+        let nonce = self.next_nonce()?;
+        self.key.seal_in_place_separate_tag(nonce, Aad::empty(), bytes).ok()?.as_ref().try_into().ok()
+    }
+
+    /// Decrypts such a message in place; `None` if it is not the next one that the other side has sent.
+    pub fn open_detached(&mut self, bytes: &mut [u8], tag: [u8; TAG_BYTES]) -> Option<()> {
+        let nonce = self.next_nonce()?;
+        self.key.open_in_place_separate_tag(nonce, Aad::empty(), tag.into(), bytes, 0..).ok().map(drop)
+    }
 }
 
 impl fmt::Debug for Cipher {
