@@ -27,6 +27,9 @@
 //! and fewer of one address. What a broken queue pair had in flight is unknown: the connection ends, and clients send again
 //! as after any lost connection.
 //!
+//! *Encryption:* an encrypted connection stays encrypted over its queue pair, with keys that come with the offers
+//! (`transport::keys`). The device then sees only ciphertext (`link::encryption`), at the price of a copy of payloads that are shared or lent.
+//!
 //! *Waking:* a core that sleeps is woken by the last message of what a peer sends in one turn, and not by the end of what it
 //! has sent itself, unless something waits for that. Some drivers do not wake it for errors either: it looks twice a second.
 //!

@@ -1,9 +1,9 @@
 //! What two sides tell each other over TCP before they use RDMA: the payload of `Link` and `LinkReply`.
 //!
-//! Numbers are little-endian.
+//! Numbers are little-endian. On an encrypted connection, and only there, the offer is followed by its maker's `LinkKeys`.
 
 use crate::Gid;
-use crate::link::CREDITS_MAX;
+use crate::link::{CREDITS_MAX, KEYS_BYTES, LinkKeys};
 use std::ops::RangeInclusive;
 use thiserror::Error;
 use wire::layout::Field;
@@ -21,6 +21,8 @@ const TRAFFIC_CLASS: Field<u8> = Field::at(6);
 const QPN: Field<u32> = Field::at(8);
 const PSN: Field<u32> = Field::at(12);
 const GID: Field<[u8; 16]> = Field::at(16);
+
+const _: () = assert!(OFFER_BYTES + KEYS_BYTES <= wire::frame::LINK_PAYLOAD_BYTES_MAX);
 
 /// Version 2 has messages with several headers.
 const OFFER_VERSION: u8 = 2;
@@ -94,9 +96,19 @@ impl Offer {
 
     /// Checks and reads what a peer sent.
     pub fn decode(bytes: &[u8], crcs: &BlockCrcs) -> Result<Self, OfferError> {
-        if bytes.len() != OFFER_BYTES || crcs.as_slice() != [block_crc(bytes)] {
-            return Err(OfferError::Malformed);
-        }
+        check_payload(bytes, crcs, OFFER_BYTES)?;
+        Self::read(bytes)
+    }
+
+    /// The same on an encrypted connection.
+    #[cfg_attr(not(feature = "rdma"), allow(dead_code, reason = "used by the verbs transport only"))]
+    pub(crate) fn decode_with_keys(bytes: &[u8], crcs: &BlockCrcs) -> Result<(Self, LinkKeys), OfferError> {
+        check_payload(bytes, crcs, OFFER_BYTES + KEYS_BYTES)?;
+        let keys = bytes.last_chunk().ok_or(OfferError::Malformed)?;
+        Ok((Self::read(bytes)?, LinkKeys(*keys)))
+    }
+
+    fn read(bytes: &[u8]) -> Result<Self, OfferError> {
         let version = VERSION.get(bytes);
         if version != OFFER_VERSION {
             return Err(OfferError::Version(version));
@@ -122,6 +134,14 @@ impl Offer {
         check_range("queue pair number", self.qpn, 1..=BITS_24)?;
         check_range("packet sequence number", self.psn, 0..=BITS_24)?;
         if self.gid.is_zero() { Err(OfferError::NoGid) } else { Ok(()) }
+    }
+}
+
+fn check_payload(bytes: &[u8], crcs: &BlockCrcs, len: usize) -> Result<(), OfferError> {
+    if bytes.len() == len && crcs.as_slice() == [block_crc(bytes)] {
+        Ok(())
+    } else {
+        Err(OfferError::Malformed)
     }
 }
 
@@ -160,6 +180,17 @@ mod tests {
     fn an_offer_comes_back() {
         let bytes = offer().encode();
         assert_eq!(Offer::decode(&bytes, &crcs(&bytes)), Ok(offer()));
+    }
+
+    #[test]
+    fn an_offer_has_keys_exactly_if_its_connection_is_encrypted() {
+        let plain = offer().encode();
+        let with_keys = [&plain[..], &[9; KEYS_BYTES]].concat();
+
+        let (read, keys) = Offer::decode_with_keys(&with_keys, &crcs(&with_keys)).unwrap();
+        assert_eq!((read, keys.0), (offer(), [9; KEYS_BYTES]));
+        assert_eq!(Offer::decode_with_keys(&plain, &crcs(&plain)).err(), Some(OfferError::Malformed));
+        assert_eq!(Offer::decode(&with_keys, &crcs(&with_keys)), Err(OfferError::Malformed));
     }
 
     #[test]

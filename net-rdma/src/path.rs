@@ -94,9 +94,10 @@ impl Path {
     }
 
     /// See `Link::on_completed`.
-    pub(crate) fn on_completed(&mut self, seq: u32) {
-        self.link.on_completed(seq);
+    pub(crate) fn on_completed(&mut self, seq: u32) -> Result<(), LinkError> {
+        let result = self.link.on_completed(seq);
         self.account_sends(self.link.outstanding());
+        result
     }
 
     fn account_sends(&mut self, outstanding: usize) {

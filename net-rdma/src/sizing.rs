@@ -16,7 +16,8 @@ pub(crate) const EARLY_DEVICES_MAX: usize = DEVICES_MAX - ACTIVE_DEVICES_MAX;
 pub const ACTIVE_DEVICES_MAX: usize = 2;
 /// Descriptors: two for each open device, a completion channel for each active one, and the workers' eventfd.
 pub const DESCRIPTORS_MAX: usize = 2 * DEVICES_MAX + ACTIVE_DEVICES_MAX + 1;
-/// Heap of an idle connection at most, with its TCP socket's state. It holds none of the buffers.
+/// Heap of an idle plain connection at most, with its TCP socket's state. It holds none of the buffers. An encrypted one also keeps
+/// the memory of its TCP records.
 pub const IDLE_CONNECTION_BYTES: usize = 16 << 10;
 /// An estimate of the send queue that the driver pins for a queue pair.
 pub const QUEUE_PAIR_BYTES: usize = 64 << 10;

@@ -297,7 +297,7 @@ pub enum Protection {
     Pending,
     /// It is ready, and continues unencrypted.
     Clear,
-    /// It is ready. All that is sent or delivered from now on is encrypted on its way, which stays on TCP.
+    /// It is ready. All that is sent or delivered from now on is encrypted on its way, also over RDMA.
     Encrypted(Box<Ciphers>),
 }
 

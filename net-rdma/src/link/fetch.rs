@@ -1,6 +1,7 @@
 //! The parts of large payloads. The receiving half decides what to fetch, and the sending half posts the RDMA READ.
 
 use super::Descriptor;
+use super::encryption::Tag;
 use reactor::IoBuf;
 
 /// A part that is being fetched.
@@ -20,6 +21,8 @@ pub(super) struct Part {
     /// Where in the payload it goes.
     pub(super) offset: usize,
     pub(super) from: Descriptor,
+    /// Unused without encryption.
+    pub(super) tag: Tag,
 }
 
 impl Part {

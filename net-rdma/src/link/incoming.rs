@@ -6,7 +6,9 @@
 //! - Only the last arrival can have parts that are not announced yet.
 //! - A frame stays in `arrivals` while any part of it waits or is being fetched, so the device never writes to freed memory.
 //! - Whatever a peer can get wrong is a `LinkError`, never a broken invariant.
+//! - With a cipher, bytes stop being `missing` only once they are verified. The device has finished with them by then.
 
+use super::encryption::{LinkCipher, Opened, Tag};
 use super::fetch::{Fetch, Part};
 use super::message::{
     Descriptor, HEAD_BYTES, HEADERS_IN_HEAD, HEADERS_MAX, Immediate, MessageKind, PART_BYTES, SEGMENT_BYTES,
@@ -36,6 +38,7 @@ struct Arrival {
 
 #[derive(Default)]
 pub(super) struct Incoming {
+    cipher: Option<Box<LinkCipher>>,
     /// Messages that have been dealt with, and whose credits are not owed yet.
     consumed: u16,
     /// The payload of the last large frame comes in segments.
@@ -59,6 +62,24 @@ pub(super) struct Incoming {
 const EXPECTED_MAX: usize = RECEIVES as usize;
 
 impl Incoming {
+    pub(super) fn decrypt(&mut self, cipher: Box<LinkCipher>) {
+        self.cipher = Some(cipher);
+    }
+
+    /// Decrypts a message, if the link is encrypted.
+    #[inline]
+    pub(super) fn open(
+        &mut self,
+        buffer: &mut ReceiveBuffer,
+        bytes: u32,
+        imm: u32,
+    ) -> Result<Opened, LinkError> {
+        match &mut self.cipher {
+            Some(cipher) => cipher.open_message(buffer, bytes, imm),
+            None => Ok(Opened { bytes, imm, part_tag: Tag::default() }),
+        }
+    }
+
     pub(super) fn shrink(&mut self) {
         self.arrivals.shrink_to(IDLE_CAPACITY);
         self.parts.shrink_to(IDLE_CAPACITY);
@@ -91,7 +112,7 @@ impl Incoming {
         outgoing: &mut Outgoing,
         memory: RegisteredMemory<'_>,
         buffer: &mut ReceiveBuffer,
-        bytes: u32,
+        Opened { bytes, part_tag, .. }: Opened,
         message: Immediate,
     ) -> Result<Option<ProbeSignal>, LinkError> {
         // A peer that never sent the rest of a frame would make us keep it, and all frames behind it.
@@ -105,8 +126,8 @@ impl Incoming {
             MessageKind::Headers => self.on_headers(buffer, bytes, message.value.into())?,
             MessageKind::Segmented => self.on_segmented(memory, buffer, bytes)?,
             MessageKind::Segment => self.on_segment(buffer, bytes)?,
-            MessageKind::Large => self.on_large(buffer, bytes)?,
-            MessageKind::Part => self.on_part(buffer, bytes)?,
+            MessageKind::Large => self.on_large(buffer, bytes, part_tag)?,
+            MessageKind::Part => self.on_part(buffer, bytes, part_tag)?,
             MessageKind::Done => outgoing.windows.on_read(message.value)?,
             MessageKind::Credits => {}
             MessageKind::Probe => signal = Some(ProbeSignal::Probe),
@@ -193,7 +214,7 @@ impl Incoming {
         Ok(())
     }
 
-    fn on_large(&mut self, buffer: &ReceiveBuffer, bytes: u32) -> Result<(), LinkError> {
+    fn on_large(&mut self, buffer: &ReceiveBuffer, bytes: u32, tag: Tag) -> Result<(), LinkError> {
         let (header, crcs) = decode_header(buffer, bytes)?;
         let len = header.payload_len as usize;
         if len <= SMALL_PAYLOAD_BYTES {
@@ -203,7 +224,7 @@ impl Incoming {
         let payload = take_expected(&mut self.expected, &header);
         self.arrivals.push_back(Arrival { header, crcs, payload, announced: 0, missing: len });
         self.is_segmented = false;
-        self.on_part(buffer, bytes)
+        self.on_part(buffer, bytes, tag)
     }
 
     /// A frame whose payload follows in segments.
@@ -233,14 +254,16 @@ impl Incoming {
     /// Copies a segment into the payload of the frame that arrived last.
     fn on_segment(&mut self, buffer: &ReceiveBuffer, bytes: u32) -> Result<(), LinkError> {
         let stray = LinkError::Part(bytes);
-        let len = bytes as usize;
+        // An encrypted segment leaves the head to its envelope.
+        let envelope_bytes = if self.cipher.is_some() { HEAD_BYTES } else { 0 };
+        let len = (bytes as usize).saturating_sub(envelope_bytes);
         let frame = self.arrivals.back_mut().filter(|_| self.is_segmented).ok_or(stray)?;
         if len == 0 || len != frame.missing.min(SEGMENT_BYTES) {
             return Err(stray);
         }
 
         let payload = frame.payload.as_mut().ok_or(stray)?;
-        let in_head = len.min(HEAD_BYTES);
+        let in_head = len.min(HEAD_BYTES - envelope_bytes);
         for piece in [&buffer.head()[..in_head], &buffer.block.as_slice()[..len - in_head]] {
             if !payload.write_at(frame.announced, piece) {
                 return Err(stray);
@@ -255,7 +278,7 @@ impl Incoming {
     }
 
     /// Another part of the frame that arrived last.
-    fn on_part(&mut self, buffer: &ReceiveBuffer, bytes: u32) -> Result<(), LinkError> {
+    fn on_part(&mut self, buffer: &ReceiveBuffer, bytes: u32, tag: Tag) -> Result<(), LinkError> {
         let from = Descriptor::decode(buffer.head()).ok_or(LinkError::Length(bytes))?;
         if bytes as usize != HEAD_BYTES {
             return Err(LinkError::Length(bytes));
@@ -268,7 +291,7 @@ impl Incoming {
             return Err(LinkError::Part(from.len));
         }
 
-        self.parts.push_back(Part { arrival, offset: frame.announced, from });
+        self.parts.push_back(Part { arrival, offset: frame.announced, from, tag });
         frame.announced += from.len as usize;
         self.parts_announced += 1;
         Ok(())
@@ -301,11 +324,12 @@ impl Incoming {
         outgoing: &mut Outgoing,
         work: &mut Vec<Work>,
     ) -> BufferSupply {
+        let is_encrypted = self.cipher.is_some();
         while outgoing.room() > 0
             && let Some(mut part) = self.parts.front().copied()
         {
             let Some(frame) = self.arrival(part.arrival).or_bug() else { break };
-            let Ok(FetchTarget { into, staging }) = fetch_target(frame, &part, memory) else {
+            let Ok(FetchTarget { into, staging }) = fetch_target(frame, &part, memory, is_encrypted) else {
                 self.spill(part.arrival);
                 return BufferSupply::Short;
             };
@@ -334,9 +358,13 @@ impl Incoming {
     }
 
     /// Takes the completion of a fetch.
-    pub(super) fn on_fetched(&mut self, outgoing: &mut Outgoing, fetch: Fetch) {
+    pub(super) fn on_fetched(&mut self, outgoing: &mut Outgoing, fetch: Fetch) -> Result<(), LinkError> {
         let Fetch { part, staging, is_last } = fetch;
         let len = part.from.len as usize;
+        if self.cipher.is_some() {
+            self.open_part(&part, staging.as_ref())?;
+        }
+
         if let Some(frame) = self.arrival(part.arrival).or_bug() {
             holds(len <= frame.missing);
             frame.missing -= len.min(frame.missing);
@@ -349,6 +377,20 @@ impl Incoming {
             outgoing.push_signal(Message::new(MessageKind::Done).with_value(part.from.window));
             self.consumed += 1;
         }
+        Ok(())
+    }
+
+    /// Verifies and decrypts a part where it has landed.
+    fn open_part(&mut self, part: &Part, staging: Option<&IoBuf>) -> Result<(), LinkError> {
+        let in_payload = || {
+            let payload = self.arrival(part.arrival)?.payload.as_ref()?;
+            Some(payload.slice(part.offset, part.from.len as usize))
+        };
+        let mut landed = staging.cloned().or_else(in_payload).or_bug().ok_or(LinkError::Forged)?;
+
+        let cipher = self.cipher.as_mut().or_bug().ok_or(LinkError::Forged)?;
+        // SAFETY: the fetch has completed, and these bytes belong to this part alone until its frame is delivered.
+        unsafe { cipher.open_part(&mut landed, part.tag) }
     }
 
     /// Hands over what is complete. An answer whose request the peer may still read waits: with it the host program has
@@ -414,17 +456,21 @@ struct FetchTarget {
 }
 
 /// Where a part, or its first segment, lands: in the payload's own memory when the device reaches that, else in a buffer of its own.
+/// An encrypted part lands in the arena, and so in one piece.
 fn fetch_target(
     frame: &mut Arrival,
     part: &Part,
     memory: RegisteredMemory<'_>,
+    is_encrypted: bool,
 ) -> Result<FetchTarget, NoBuffers> {
     let payload = match &mut frame.payload {
         Some(payload) => payload,
         none => none.insert(memory.arena.alloc(frame.header.payload_len as usize)?),
     };
     let len = part.from.len as usize;
-    if let Some(segment) = payload.segments(part.offset).next() {
+    if (payload.is_arena() || !is_encrypted)
+        && let Some(segment) = payload.segments(part.offset).next()
+    {
         let len = len.min(segment.len());
         if memory.staging.reaches(&payload.slice(part.offset, len)) {
             let into = Span { addr: segment.addr() as u64, len: len as u32 };

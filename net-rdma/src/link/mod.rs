@@ -12,6 +12,8 @@
 //!   A sender without windows sends the payload in segments, which the receiver copies together. Its memory cannot be read at all.
 //! - **Memory of the host program's** that it has lent (`Staging::reaches`) is used like the arena: payloads are sent from
 //!   there, and large replies land there. An answer waits until the windows over its request's memory are closed.
+//! - **Encryption** changes none of these rules. What the device reads is then ciphertext, and what it writes is verified before
+//!   anything depends on it. Lent memory is copied from and to. `encryption` has the format.
 //! - **Order.** Frames are delivered in the order sent: one whose payload is still being fetched holds up those
 //!   behind it. The parts of a large payload follow each other: no other frame begins among them.
 //! - **Bounds.** `RECEIVES` credits, `SENDS` work requests, `WINDOWS` windows. A credit is returned only
@@ -21,6 +23,7 @@
 
 mod buffer;
 mod credits;
+mod encryption;
 mod fetch;
 mod heads;
 mod incoming;
@@ -33,6 +36,7 @@ mod tests;
 mod windows;
 
 pub use buffer::ReceiveBuffer;
+pub(crate) use encryption::{KEYS_BYTES, LinkCipher, LinkKeys};
 pub(crate) use message::CREDITS_MAX;
 pub use message::{Descriptor, HEAD_BYTES, MessageKind, PART_BYTES};
 use message::{Immediate, SMALL_PAYLOAD_BYTES};
@@ -150,6 +154,8 @@ pub enum LinkError {
     Interleaved,
     #[error("no memory for a payload of {0} bytes")]
     NoMemory(usize),
+    #[error("a message was altered, or is not the next one")]
+    Forged,
     #[error("{0}")]
     Header(#[from] HeaderError),
 }
@@ -178,6 +184,16 @@ impl Link {
     /// Its windows have these keys. Without any, it sends large payloads in segments.
     pub fn set_windows(&mut self, keys: &[u32]) {
         self.outgoing.windows = Windows::new(keys);
+    }
+
+    /// Encrypts all that it sends. It must not have sent anything yet.
+    pub(crate) fn encrypt(&mut self, cipher: Box<LinkCipher>) {
+        self.outgoing.encrypt(cipher);
+    }
+
+    /// Takes only what the peer has encrypted. It must not have received anything yet.
+    pub(crate) fn decrypt(&mut self, cipher: Box<LinkCipher>) {
+        self.incoming.decrypt(cipher);
     }
 
     /// From now on it has at most this many work requests outstanding.
@@ -250,21 +266,23 @@ impl Link {
         bytes: u32,
         imm: u32,
     ) -> Result<Option<ProbeSignal>, LinkError> {
-        let message = Immediate::decode(imm).ok_or(LinkError::Immediate(imm))?;
+        let opened = self.incoming.open(buffer, bytes, imm)?;
+        let message = Immediate::decode(opened.imm).ok_or(LinkError::Immediate(opened.imm))?;
         // A message that gives nothing back is not progress: a peer that sent one now and then could keep our memory.
         if message.credits > 0 || message.kind == MessageKind::Done {
             self.progress += 1;
         }
 
         self.outgoing.credits.on_message(message.credits)?;
-        self.incoming.on_message(&mut self.outgoing, memory, buffer, bytes, message)
+        self.incoming.on_message(&mut self.outgoing, memory, buffer, opened, message)
     }
 
-    /// The work request whose number ends in the low bits `seq` has completed, and with it all before it.
-    pub fn on_completed(&mut self, seq: u32) {
+    /// The work request whose number ends in the low bits `seq` has completed, and with it all before it. Only an encrypted link can
+    /// fail here, when a part that it has fetched is forged.
+    pub fn on_completed(&mut self, seq: u32) -> Result<(), LinkError> {
         self.progress += 1;
         let incoming = &mut self.incoming;
-        self.outgoing.on_completed(seq, |outgoing, read| incoming.on_fetched(outgoing, read));
+        self.outgoing.on_completed(seq, |outgoing, read| incoming.on_fetched(outgoing, read))
     }
 
     /// Hands over the frames that are complete, in order.

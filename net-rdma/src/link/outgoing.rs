@@ -5,8 +5,10 @@
 //! - Frames leave in order, and only the first one in the queue can have left in part.
 //! - `posted` has one entry for each work request that has not completed, in the order of their numbers.
 //! - No work request is added while `posted_max` are outstanding, so the completion queue cannot overflow.
+//! - With a cipher, every byte that the device may read has been encrypted, and only once.
 
 use super::credits::Credits;
+use super::encryption::{ENVELOPE_BYTES_MAX, HEAD_BEFORE_BODY_BYTES, LinkCipher};
 use super::fetch::Fetch;
 use super::heads::Heads;
 use super::message::{
@@ -14,7 +16,7 @@ use super::message::{
     SMALL_PAYLOAD_BYTES, header_range,
 };
 use super::windows::{ClosingWindow, Windows};
-use super::{BufferSupply, IDLE_CAPACITY, RegisteredMemory, SENDS, Span, Work};
+use super::{BufferSupply, IDLE_CAPACITY, LinkError, RegisteredMemory, SENDS, Span, Work};
 use reactor::invariant::{OrBug, holds};
 use reactor::{Arena, Frame, Full, IoBuf, NoBuffers, SEND_QUEUE_FRAMES};
 use std::collections::VecDeque;
@@ -109,9 +111,12 @@ pub(super) struct Outgoing {
     bounding_bytes: usize,
     /// Bytes of the first frame's payload that have been announced or sent, once its header has left.
     announced: Option<usize>,
+    /// Nobody else had the first frame's payload when that frame began to leave, so it may be encrypted in place.
+    owns_payload: bool,
     /// Messages without a frame: probes, and at most one `Done` for each receive of ours.
     signals: VecDeque<Message>,
     heads: Heads,
+    cipher: Option<Box<LinkCipher>>,
     /// Where a header is encoded.
     scratch: Vec<u8>,
     /// The send queue, oldest first. The first entry has the number `first_seq`.
@@ -120,23 +125,6 @@ pub(super) struct Outgoing {
     posted_max: usize,
     /// The number of fetches in `posted`.
     fetches: usize,
-}
-
-/// The memory of a payload, or a copy of it in the arena when the device cannot reach it.
-fn registered(payload: &IoBuf, memory: RegisteredMemory<'_>) -> Result<IoBuf, NoBuffers> {
-    // A window covers one range of addresses.
-    if !payload.is_scattered() && memory.staging.reaches(payload) {
-        return Ok(payload.clone());
-    }
-
-    let copy = memory.staging.outgoing(memory.arena, payload.len())?;
-    let mut into = copy.as_ptr();
-    for chunk in payload.chunks() {
-        // SAFETY: the buffer was nobody's until now, and is as long as the payload.
-        unsafe { into.copy_from_nonoverlapping(chunk.as_ptr(), chunk.len()) };
-        into = into.wrapping_add(chunk.len());
-    }
-    Ok(copy)
 }
 
 impl Outgoing {
@@ -148,14 +136,22 @@ impl Outgoing {
             usage: QueueUsage::default(),
             bounding_bytes: usize::MAX,
             announced: None,
+            owns_payload: false,
             signals: VecDeque::new(),
-            heads: Heads::default(),
+            heads: Heads::new(HEAD_BYTES),
+            cipher: None,
             scratch: Vec::with_capacity(HEAD_BYTES),
             posted: VecDeque::new(),
             first_seq: 0,
             posted_max: SENDS.into(),
             fetches: 0,
         }
+    }
+
+    pub(super) fn encrypt(&mut self, cipher: Box<LinkCipher>) {
+        holds(self.next_seq() == 0);
+        self.heads = Heads::new(ENVELOPE_BYTES_MAX);
+        self.cipher = Some(cipher);
     }
 
     pub(super) fn limit_sends(&mut self, limit: usize) {
@@ -263,12 +259,10 @@ impl Outgoing {
         self.close_windows(work);
         let signalled = self.send_signals(memory, work);
         let sent = self.send_frames(memory, work);
-        if self.credits.must_return() && self.room() > 0 {
-            self.send_message(work, Message::new(MessageKind::Credits), None);
-        }
+        let credited = self.send_credits(memory, work);
 
         self.release_heads();
-        if signalled.and(sent).is_err() { BufferSupply::Short } else { BufferSupply::Enough }
+        if signalled.and(sent).and(credited).is_err() { BufferSupply::Short } else { BufferSupply::Enough }
     }
 
     fn release_heads(&mut self) {
@@ -300,10 +294,32 @@ impl Outgoing {
             if matches!(signal.kind, MessageKind::Probe | MessageKind::ProbeReply) {
                 self.send_probe(memory, work, signal)?;
             } else {
-                self.send_message(work, signal, None);
+                self.send_headless(memory, work, signal)?;
             }
             self.signals.pop_front();
         }
+        Ok(())
+    }
+
+    fn send_credits(&mut self, memory: RegisteredMemory<'_>, work: &mut Vec<Work>) -> Result<(), NoBuffers> {
+        if self.credits.must_return() && self.room() > 0 {
+            self.send_headless(memory, work, Message::new(MessageKind::Credits))?;
+        }
+        Ok(())
+    }
+
+    /// Sends a message that is only immediate data. Encrypted, it needs memory for its envelope.
+    fn send_headless(
+        &mut self,
+        memory: RegisteredMemory<'_>,
+        work: &mut Vec<Work>,
+        message: Message,
+    ) -> Result<(), NoBuffers> {
+        if self.cipher.is_some() {
+            self.heads.prepare(memory)?;
+        }
+
+        self.send_message(work, message, None);
         Ok(())
     }
 
@@ -325,12 +341,52 @@ impl Outgoing {
         Ok(())
     }
 
-    /// Sends a message whose head, if it has one, has been written.
-    fn send_message(&mut self, work: &mut Vec<Work>, message: Message, payload: Option<IoBuf>) {
-        let credits = self.credits.spend();
-        let imm = Immediate { kind: message.kind, credits, value: message.value }.encode();
-        let head = self.heads.commit(message.head_bytes.into());
+    /// Up to `len` bytes of the first frame's payload where the device can read them: in place if possible, and else as a copy. With a cipher they are
+    /// nobody else's, so that they can be encrypted where they are.
+    #[inline]
+    fn registered(
+        &self,
+        memory: RegisteredMemory<'_>,
+        payload: &IoBuf,
+        from: usize,
+        len: usize,
+    ) -> Result<IoBuf, NoBuffers> {
+        let may_stay = self.cipher.is_none() || self.owns_payload;
+        let piece = payload.slice(from, len);
+        // A window covers one range of addresses.
+        if may_stay && !piece.is_scattered() && memory.staging.reaches(&piece) {
+            return Ok(piece);
+        }
 
+        let copy = if self.cipher.is_some() && piece.len() > SMALL_PAYLOAD_BYTES {
+            memory.staging.for_ciphertext(memory.arena, piece.len(), !self.windows.are_all_free())?
+        } else {
+            memory.staging.outgoing(memory.arena, piece.len())?
+        };
+        let mut into = copy.as_ptr();
+        for chunk in piece.chunks() {
+            // SAFETY: the buffer was nobody's until now, and is as long as the piece.
+            unsafe { into.copy_from_nonoverlapping(chunk.as_ptr(), chunk.len()) };
+            into = into.wrapping_add(chunk.len());
+        }
+        Ok(copy)
+    }
+
+    /// Sends a message whose head, if it has one, has been written. Its payload is a fresh buffer, or comes from `registered`.
+    fn send_message(&mut self, work: &mut Vec<Work>, message: Message, mut payload: Option<IoBuf>) {
+        let credits = self.credits.spend();
+        let mut imm = Immediate { kind: message.kind, credits, value: message.value }.encode();
+        let mut head_bytes = usize::from(message.head_bytes);
+
+        if let Some(cipher) = &mut self.cipher {
+            let Some(envelope) = self.heads.next_mut().or_bug() else { return };
+            // SAFETY: a fresh buffer is nobody else's, and neither is what `registered` gives to a link with a cipher.
+            let sealed = unsafe { cipher.seal_message(envelope, head_bytes, imm, payload.as_mut()) };
+            imm = sealed.imm;
+            head_bytes = sealed.envelope_bytes;
+        }
+
+        let head = self.heads.commit(head_bytes);
         let request = Work::Message { imm, head: head.span, payload: payload.as_ref().map(Span::of) };
         self.post(work, request, PostedWork::Message { payload, _heads: head.exhausted_block });
     }
@@ -360,6 +416,11 @@ impl Outgoing {
         work: &mut Vec<Work>,
     ) -> Result<FrameProgress, NoBuffers> {
         let Some(frame) = self.queue.pop_front().or_bug() else { return Ok(FrameProgress::Sent) };
+        // Later, the pieces that are on their way have handles too.
+        if self.cipher.is_some() && self.announced.is_none() {
+            self.owns_payload = frame.payload.as_ref().is_some_and(|buf| buf.is_arena() && buf.is_unique());
+        }
+
         let large_payload = frame.payload.as_ref().filter(|payload| payload.len() > SMALL_PAYLOAD_BYTES);
         let progress = match large_payload {
             None => self.send_small(memory, work, &frame),
@@ -424,12 +485,15 @@ impl Outgoing {
         frame: &Frame,
     ) -> Result<FrameProgress, NoBuffers> {
         let payload = match &frame.payload {
-            Some(payload) if !payload.is_empty() => Some(registered(payload, memory)?),
+            Some(payload) if !payload.is_empty() => {
+                Some(self.registered(memory, payload, 0, payload.len())?)
+            }
             _ => None,
         };
 
         // A padded head makes the payload land at the start of the receiver's block.
         let header_bytes = self.write_header(frame);
+        holds(self.cipher.is_none() || payload.is_none() || header_bytes <= HEAD_BEFORE_BODY_BYTES);
         let head_bytes = if payload.is_some() { HEAD_BYTES } else { header_bytes };
         self.send_message(work, Message::new(MessageKind::Frame).with_head(head_bytes), payload);
         Ok(FrameProgress::Sent)
@@ -449,7 +513,7 @@ impl Outgoing {
             return Ok(self.advance_to(0, payload));
         };
 
-        let segment = registered(&payload.slice(from, SEGMENT_BYTES), memory)?;
+        let segment = self.registered(memory, payload, from, SEGMENT_BYTES)?;
         let end = from + segment.len();
         self.send_message(work, Message::new(MessageKind::Segment), Some(segment));
         Ok(self.advance_to(end, payload))
@@ -468,7 +532,13 @@ impl Outgoing {
         }
 
         let from = self.announced.unwrap_or(0);
-        let part = registered(&payload.slice(from, PART_BYTES), memory)?;
+        let mut part = self.registered(memory, payload, from, PART_BYTES)?;
+        if let Some(cipher) = &mut self.cipher {
+            let envelope = self.heads.next_mut().or_bug().ok_or(NoBuffers)?;
+            // SAFETY: what `registered` gives to a link with a cipher is nobody else's.
+            unsafe { cipher.seal_part(envelope, &mut part) };
+        }
+
         let span = Span::of(&part);
         let descriptor = self.windows.open(part, frame.header.request).or_bug().ok_or(NoBuffers)?;
         self.post(
@@ -499,25 +569,30 @@ impl Outgoing {
     }
 
     /// Releases everything up to the work request whose number ends in `seq`.
-    pub(super) fn on_completed(&mut self, seq: u32, mut on_fetched: impl FnMut(&mut Self, Fetch)) {
+    pub(super) fn on_completed(
+        &mut self,
+        seq: u32,
+        mut on_fetched: impl FnMut(&mut Self, Fetch) -> Result<(), LinkError>,
+    ) -> Result<(), LinkError> {
         let ahead = seq.wrapping_sub(self.first_seq as u32) & SEQ_MASK;
         // The number comes from the device. One that names nothing outstanding must release no memory.
         if ahead as usize >= self.posted.len() {
-            return;
+            return Ok(());
         }
 
         for _ in 0..=ahead {
-            let Some(posted) = self.posted.pop_front().or_bug() else { return };
+            let Some(posted) = self.posted.pop_front().or_bug() else { break };
             self.first_seq += 1;
             match posted {
                 PostedWork::Bind | PostedWork::Message { .. } => {}
                 PostedWork::Invalidate(number) => self.windows.on_closed(number),
                 PostedWork::Fetch(fetch) => {
                     self.fetches -= 1;
-                    on_fetched(self, fetch);
+                    on_fetched(self, fetch)?;
                 }
             }
         }
         self.release_heads();
+        Ok(())
     }
 }

@@ -3,6 +3,8 @@
 //! Copies of large payloads are held until the peer has fetched them, for which the peer may need memory that its own
 //! copies hold. So they never take from the arena, in which payloads from the peer land: a few buffers are set aside
 //! for them, and one for parts on their way in, each of which needs it for one fetch only.
+//!
+//! Encrypted links copy most of their payloads, for which those few buffers would not do. They use the arena while it has plenty of room.
 
 use super::{PART_BYTES, SMALL_PAYLOAD_BYTES};
 use reactor::{Arena, IoBuf, NoBuffers};
@@ -17,6 +19,8 @@ const SET_ASIDE_MIN: usize = 2;
 const SET_ASIDE_MAX: usize = 16;
 /// Blocks for heads while the arena is exhausted: it may be full of the very frames that wait to be sent.
 const HEAD_BLOCKS: usize = 8;
+/// Large copies that are to be encrypted leave one of this many parts of the arena free.
+const LEFT_FREE_FRACTION: usize = 4;
 
 /// What a core has set aside for one device.
 pub struct Staging {
@@ -89,6 +93,24 @@ impl Staging {
             return Ok(buf);
         }
         self.outgoing.iter().find_map(|buf| unused(buf, len)).ok_or(NoBuffers).inspect(|_| self.count_copy())
+    }
+
+    /// For a copy of a part that is to be encrypted. A link that `has_open_windows` gets none of the buffers that are set aside, or else one
+    /// peer that stands still could take them all.
+    pub(super) fn for_ciphertext(
+        &self,
+        arena: &Arena,
+        len: usize,
+        has_open_windows: bool,
+    ) -> Result<IoBuf, NoBuffers> {
+        let (used, all) = arena.usage();
+        if used + len <= all - all / LEFT_FREE_FRACTION
+            && let Ok(buf) = arena.alloc(len)
+        {
+            self.count_copy();
+            return Ok(buf);
+        }
+        if has_open_windows { Err(NoBuffers) } else { self.outgoing(arena, len) }
     }
 
     /// For a part of `len` bytes on its way in, at most `PART_BYTES`.

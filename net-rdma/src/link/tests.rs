@@ -1,6 +1,7 @@
 //! Two links over a model of two connected queue pairs: in order, one-sided reads only through open windows, a
 //! break at any moment that leaves unknown what has arrived.
 
+mod encrypted;
 mod hostile;
 mod sharing;
 
@@ -46,6 +47,11 @@ fn link_with(keys: &[u32]) -> Link {
     let mut link = Link::new(RECEIVES);
     link.set_windows(keys);
     link
+}
+
+/// The cipher for what a side sends.
+fn cipher_of(side: usize) -> Box<LinkCipher> {
+    LinkCipher::new(&LinkKeys(std::array::from_fn(|at| (side * KEYS_BYTES + at) as u8))).unwrap()
 }
 
 impl End {
@@ -152,7 +158,7 @@ fn perform(from: &mut End, to: &mut End, answered: bool) -> Result<Option<ProbeS
         }
     }
     if answered {
-        counted(&mut from.allocations, || from.link.on_completed(seq));
+        counted(&mut from.allocations, || from.link.on_completed(seq))?;
     }
     Ok(signal)
 }
@@ -233,6 +239,13 @@ impl Pair {
         Self { ends: [End::new(arena_bytes), End::new(arena_bytes)], sent: Default::default() }
     }
 
+    fn encrypt(&mut self) {
+        for (side, end) in self.ends.iter_mut().enumerate() {
+            end.link.encrypt(cipher_of(side));
+            end.link.decrypt(cipher_of(1 - side));
+        }
+    }
+
     fn perform(&mut self, side: usize, answered: bool) -> Option<ProbeSignal> {
         let [a, b] = &mut self.ends;
         let (from, to) = if side == 0 { (a, b) } else { (b, a) };
@@ -299,6 +312,7 @@ proptest! {
         windows in prop::array::uniform2(prop_oneof![Just(0), Just(KEYS.len())]),
         receives in prop::array::uniform2(prop_oneof![Just(crate::sizing::PRIVATE_RECEIVES), Just(RECEIVES)]),
         sends in prop_oneof![Just(SENDS_RESERVED), Just(usize::from(SENDS))],
+        is_encrypted: bool,
     ) {
         let mut pair = Pair::new(arena_bytes);
         for (side, end) in pair.ends.iter_mut().enumerate() {
@@ -307,6 +321,9 @@ proptest! {
             end.link.grant(receives[1 - side]);
             end.link.limit_sends(sends);
             end.link.on_peer_switched();
+        }
+        if is_encrypted {
+            pair.encrypt();
         }
         steps.into_iter().for_each(|step| pair.take(step));
         pair.settle();

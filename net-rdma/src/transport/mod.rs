@@ -8,11 +8,13 @@
 //!
 //! - A frame goes over TCP until this side has switched, and over RDMA from then on.
 //! - Nothing that has come over RDMA is delivered before the peer's last frame over TCP, or after `Event::Closed`.
+//! - The link of an encrypted connection has both of its ciphers before it sends or receives anything.
 //! - An entry is removed only by `remove`, which keeps its memory until the device has let go of it.
 
 mod conn;
 mod devices;
 mod endings;
+mod keys;
 mod negotiate;
 mod offer_queue;
 #[cfg(test)]
@@ -141,7 +143,7 @@ impl RdmaTransport {
                 }
                 Event::Frame { conn, frame } => self.on_tcp_frame(io, conn, frame),
                 Event::Closed { conn, reason } => {
-                    self.offers.forget(conn);
+                    self.offers.on_closed(conn);
                     self.on_closed(io, conn, reason);
                 }
                 other => io.events.push_back(other),
@@ -173,7 +175,10 @@ impl RdmaTransport {
             return self.on_pair_broken(io, owner.slot, CloseReason::Broken(libc::EIO), &status_text(status));
         }
 
-        path.on_completed(seq);
+        if let Err(error) = path.on_completed(seq) {
+            return self.fail(io, owner.slot, CloseReason::Broken(libc::EPROTO), &error.to_string());
+        }
+
         // Most often nothing follows from what was sent, and the loop need not turn for it.
         if path.link.has_work() || path.link.is_held_back() || entry.is_draining {
             self.deliver(io, owner.slot);
@@ -391,14 +396,14 @@ impl Transport for RdmaTransport {
     }
 
     fn protect(&mut self, io: &mut TransportIo<'_>, conn: ConnId, protection: Protection) {
-        if matches!(protection, Protection::Clear) {
-            self.offers.allow(conn);
-        } else if io.stats.links.peer(conn).is_some() {
-            let is_newly_barred = self.offers.bar(conn);
-            if is_newly_barred && self.conns.contains(conn) {
-                // An offer has come or gone before the proof. The next connection does it in order.
-                return self.close(io, conn, false);
-            }
+        match protection {
+            Protection::Clear => self.offers.allow(conn),
+            // An offer has come or gone before the proof. The next connection does it in order.
+            _ if self.conns.contains(conn) => return self.close(io, conn, false),
+            // It has closed already, and nothing would remove what we note of it.
+            _ if io.stats.links.peer(conn).is_none() => {}
+            Protection::Pending => self.offers.bar(conn),
+            Protection::Encrypted(_) => self.offers.allow_encrypted(conn),
         }
 
         self.tcp.call(io, |tcp, io| tcp.protect(io, conn, protection));

@@ -8,7 +8,7 @@
 //! 4. The first sends `Switch`, its last frame over TCP, and from then on sends over RDMA. The other does the same
 //!    when it sees that. What comes over RDMA is delivered when the peer's `Switch` has come: frames stay in order.
 //!
-//! Where a secret is proved, none of this begins before that, and an encrypted connection stays on TCP.
+//! Where a secret is proved, none of this begins before that. On an encrypted connection both offers bring `keys`.
 //!
 //! Until its switch each side sends over TCP as before. Without an answer in time the first gives up its queue pair and
 //! says so; both continue over TCP as if nothing had been. After a switch there is no way back: if the queue pair breaks,
@@ -16,9 +16,10 @@
 
 use super::RdmaTransport;
 use super::conn::{NegotiationPhase, RdmaConn};
+use super::keys::PeerOffer;
 use crate::RdmaError;
 use crate::cards::Route;
-use crate::link::{Link, MessageKind, ProbeSignal, SLOW_MS};
+use crate::link::{Link, LinkCipher, MessageKind, ProbeSignal, SLOW_MS};
 use crate::offer::Offer;
 use crate::path::Path;
 use crate::workers::{FinishedStep, Initiator, PairCommand, SetupStep};
@@ -45,6 +46,9 @@ const HALF_OPEN_MAX: usize = 32;
 const HALF_OPEN_OF_ADDRESS_MAX: usize = 8;
 /// Offers of our own that are in progress at once. The others wait on TCP: they take no thread, and their time does not run.
 const OFFERS_MAX: usize = 8;
+/// The `argument` of our refusals. 0.14.0 has none, and answers every offer on an encrypted connection as if its port were down.
+/// Drop in 0.16.0.
+const ENCRYPTS_RDMA: u64 = 1;
 const NS_PER_US: u64 = 1_000;
 
 /// The answer to an offer that cannot be accepted for this reason.
@@ -96,10 +100,6 @@ fn log_violation(phase: Option<NegotiationPhase>, step: Option<u16>) {
     tracing::warn!(?phase, step, "a peer breaks the rules of the negotiation");
 }
 
-fn read_offer(frame: &Frame) -> Result<Offer, crate::OfferError> {
-    Offer::decode(frame.payload.as_ref().map_or(&[], |payload| payload.as_slice()), &frame.crcs)
-}
-
 impl RdmaTransport {
     /// Gives a connection an entry, and has its queue pair created on the device of its route. `on_step_finished` continues.
     fn create_pair(
@@ -107,6 +107,7 @@ impl RdmaTransport {
         io: &TransportIo<'_>,
         conn: ConnId,
         initiator: Initiator,
+        peer_cipher: Option<Box<LinkCipher>>,
     ) -> Result<(), RdmaError> {
         let to = if initiator.is_local() { self.offers.target(conn) } else { None };
         let from = initiator.peer_address();
@@ -118,6 +119,9 @@ impl RdmaTransport {
         let mut path = Box::new(Path::new(shared, io.arena, gid, psn)?);
         if to.is_none() {
             path.link.bound_replies(io.arena);
+        }
+        if let Some(cipher) = peer_cipher {
+            path.link.decrypt(cipher);
         }
 
         let entry = self.conns.insert(conn, to, NegotiationPhase::Creating, io.now);
@@ -259,9 +263,9 @@ impl RdmaTransport {
             return;
         }
 
-        match self.create_pair(io, conn, Initiator::Local) {
+        match self.create_pair(io, conn, Initiator::Local, None) {
             Ok(()) => {}
-            Err(RdmaError::NoDevice) => self.offers.forget(conn),
+            Err(RdmaError::NoDevice) => self.offers.withdraw(conn),
             Err(error) if error.is_transient() => self.peers.busy(to, io.now),
             Err(error) => {
                 let pause_ms = self.peers.failed(to, io.now);
@@ -280,11 +284,13 @@ impl RdmaTransport {
 
     /// Sends the peer our queue pair's attributes, and waits for its next step.
     fn describe_pair(&mut self, io: &mut TransportIo<'_>, slot: u16, header: Header, timeout_ms: u64) {
-        let Some(entry) = self.conns.get(slot).or_bug() else { return };
-        let offer = entry.path.as_ref().or_bug().map(|path| path.pair.offer());
+        let Some(conn) = self.conns.get(slot).or_bug().map(|entry| entry.conn) else { return };
+        let Some(offer) = self.write_offer(slot) else {
+            return self.abandon(io, slot, "no random bytes for its keys");
+        };
 
-        if self.tcp.send_link_frame(io, entry.conn, header, offer).is_ok() {
-            io.stats.links.negotiating(entry.conn);
+        if self.tcp.send_link_frame(io, conn, header, Some(&offer)).is_ok() {
+            io.stats.links.negotiating(conn);
             self.set_deadline(slot, io.now, timeout_ms);
         } else {
             // The TCP queue is full. The side that connected offers again later.
@@ -318,7 +324,7 @@ impl RdmaTransport {
         if frame.header.kind == FrameKind::LinkReply {
             // Any other reply is to an offer that we have abandoned.
             if entry.phase == NegotiationPhase::Offered && frame.header.request == entry.attempt() {
-                self.on_offer_reply(io, slot, frame);
+                self.on_offer_reply(io, slot, entry.conn, frame);
             }
             return;
         }
@@ -358,8 +364,9 @@ impl RdmaTransport {
     }
 
     fn decline(&mut self, io: &mut TransportIo<'_>, conn: ConnId, offer: Header, status: Status) {
+        let reply = Header { argument: ENCRYPTS_RDMA, ..offer.reply(FrameKind::LinkReply, status) };
         // If the queue is full, the peer's offer times out instead.
-        let _ = self.tcp.send_link_frame(io, conn, offer.reply(FrameKind::LinkReply, status), None);
+        let _ = self.tcp.send_link_frame(io, conn, reply, None);
     }
 
     /// Begins our side of what the peer offers. It has its answer when that is connected. A refusal costs the device nothing.
@@ -367,7 +374,7 @@ impl RdmaTransport {
         if self.offers.is_barred(conn) {
             return Err(Status::NotActive);
         }
-        let offer = read_offer(frame).map_err(|error| {
+        let PeerOffer { offer, cipher } = self.read_offer(conn, frame).map_err(|error| {
             tracing::warn!(%error, "an RDMA offer is declined");
             Status::Invalid
         })?;
@@ -378,7 +385,8 @@ impl RdmaTransport {
             return Err(Status::Busy);
         }
 
-        self.create_pair(io, conn, Initiator::Peer { header: frame.header, offer, from }).map_err(|error| {
+        let initiator = Initiator::Peer { header: frame.header, offer, from };
+        self.create_pair(io, conn, initiator, cipher).map_err(|error| {
             io.stats.links.gave_up(conn, &error.to_string());
             refusal_status(&error)
         })
@@ -390,20 +398,30 @@ impl RdmaTransport {
         self.describe_pair(io, slot, offer.reply(FrameKind::LinkReply, Status::Ok), UNPROBED_MS);
     }
 
-    fn on_offer_reply(&mut self, io: &mut TransportIo<'_>, slot: u16, frame: &Frame) {
+    fn on_offer_reply(&mut self, io: &mut TransportIo<'_>, slot: u16, conn: ConnId, frame: &Frame) {
         match frame.header.status {
-            Status::Ok => self.on_offer_accepted(io, slot, frame),
+            Status::Ok => self.on_offer_accepted(io, slot, conn, frame),
+            // Nothing is wrong with such a peer, so it causes no warning. Drop in 0.16.0.
+            Status::NotActive if self.offers.is_encrypted(conn) && frame.header.argument != ENCRYPTS_RDMA => {
+                self.on_offer_declined(io, slot, Status::Invalid)
+            }
             Status::NotActive => self.fall_back(io, slot, "the peer's port is down"),
             status => self.on_offer_declined(io, slot, status),
         }
     }
 
-    fn on_offer_accepted(&mut self, io: &mut TransportIo<'_>, slot: u16, frame: &Frame) {
-        let peer = match read_offer(frame) {
+    fn on_offer_accepted(&mut self, io: &mut TransportIo<'_>, slot: u16, conn: ConnId, frame: &Frame) {
+        let PeerOffer { offer, cipher } = match self.read_offer(conn, frame) {
             Ok(peer) => peer,
             Err(error) => return self.abandon(io, slot, &error.to_string()),
         };
-        match self.connect_pair(slot, peer, Initiator::Local) {
+        if let Some(cipher) = cipher
+            && let Some(RdmaConn { path: Some(path), .. }) = self.conns.get_mut(slot)
+        {
+            path.link.decrypt(cipher);
+        }
+
+        match self.connect_pair(slot, offer, Initiator::Local) {
             Ok(()) => self.set_deadline(slot, io.now, ANSWER_MS),
             Err(error) => self.abandon(io, slot, &error.to_string()),
         }
@@ -606,6 +624,40 @@ mod tests {
                 assert!(rdma.conns.get(0).is_none(), "{phase:?}: never given up");
             });
         }
+    }
+
+    /// Drop in 0.16.0.
+    #[test]
+    fn a_peer_of_0_14_keeps_an_encrypted_connection_on_tcp_without_a_failure() {
+        use crate::transport::scene::{CONN, scene};
+        let to = "10.0.0.1:7700".parse().unwrap();
+        for (is_encrypted, argument, refusals) in [(true, 0, 0), (true, ENCRYPTS_RDMA, 1), (false, 0, 1)] {
+            scene(NegotiationPhase::Offered, Some(to), move |rdma, io, did| {
+                if is_encrypted {
+                    rdma.offers.allow_encrypted(CONN);
+                }
+                let offer = Header::new(FrameKind::Link, rdma.conns.get(0).unwrap().attempt());
+                let header = Header { argument, ..offer.reply(FrameKind::LinkReply, Status::NotActive) };
+                rdma.on_tcp_frame(io, CONN, Frame { header, crcs: BlockCrcs::default(), payload: None });
+
+                assert!(rdma.conns.is_empty() && did.take().is_empty(), "it continues over TCP");
+                assert_eq!(io.stats.rdma_refusals.get(), refusals);
+            });
+        }
+    }
+
+    #[test]
+    fn a_queue_pair_from_before_the_encryption_ends_its_connection() {
+        use crate::transport::scene::{CONN, TransportCall, scene};
+        use reactor::backend::Transport;
+        use reactor::session::{Cipher, Ciphers};
+        scene(NegotiationPhase::Answered, None, |rdma, io, did| {
+            let [send, receive] = [1, 2].map(|byte| Cipher::new(&[byte; 32]).unwrap());
+            rdma.protect(io, CONN, reactor::Protection::Encrypted(Box::new(Ciphers { send, receive })));
+
+            assert!(rdma.conns.is_empty());
+            assert_eq!(did.take(), [TransportCall::Closed { after_flush: false }]);
+        });
     }
 
     #[test]

@@ -14,8 +14,10 @@ pub(super) struct OfferQueue {
     candidates: BTreeMap<ConnId, SocketAddr>,
     /// Those that wait for their turn. Some may have closed since.
     queue: VecDeque<ConnId>,
-    /// Connections of either direction that must stay on TCP: the peer has not proved its secret yet, or they are encrypted.
+    /// Connections of either direction that must stay on TCP: the peer has not proved its secret yet.
     barred: BTreeSet<ConnId>,
+    /// Connections of either direction whose offers come with keys.
+    encrypted: BTreeSet<ConnId>,
     retry_at: Option<Mono>,
 }
 
@@ -31,10 +33,16 @@ impl OfferQueue {
         }
     }
 
-    pub(super) fn forget(&mut self, conn: ConnId) {
+    /// Makes no further offer on a connection. What is known of its protection stays, since its peer may make one.
+    pub(super) fn withdraw(&mut self, conn: ConnId) {
+        self.candidates.remove(&conn);
+    }
+
+    pub(super) fn on_closed(&mut self, conn: ConnId) {
         self.connecting.remove(&conn);
         self.candidates.remove(&conn);
         self.barred.remove(&conn);
+        self.encrypted.remove(&conn);
     }
 
     /// The address that a candidate is connected to.
@@ -42,15 +50,24 @@ impl OfferQueue {
         self.candidates.get(&conn).copied()
     }
 
-    /// Keeps a connection on TCP. Returns whether that is new.
-    pub(super) fn bar(&mut self, conn: ConnId) -> bool {
-        self.barred.insert(conn)
+    /// Keeps a connection on TCP.
+    pub(super) fn bar(&mut self, conn: ConnId) {
+        self.barred.insert(conn);
     }
 
     pub(super) fn allow(&mut self, conn: ConnId) {
         if self.barred.remove(&conn) && self.candidates.contains_key(&conn) {
             self.queue.push_back(conn);
         }
+    }
+
+    pub(super) fn allow_encrypted(&mut self, conn: ConnId) {
+        self.encrypted.insert(conn);
+        self.allow(conn);
+    }
+
+    pub(super) fn is_encrypted(&self, conn: ConnId) -> bool {
+        self.encrypted.contains(&conn)
     }
 
     pub(super) fn is_barred(&self, conn: ConnId) -> bool {

@@ -1,7 +1,6 @@
 //! The transport beneath, which makes the connections and carries the negotiation. Its events pass through an inbox, since some of
 //! them are not for the service.
 
-use crate::{OFFER_BYTES, Offer};
 use reactor::backend::{Transport, TransportIo};
 use reactor::{ConnId, Event, Frame, Full, IoBuf};
 use std::collections::VecDeque;
@@ -59,14 +58,13 @@ impl Underlay {
         io: &mut TransportIo<'_>,
         conn: ConnId,
         header: Header,
-        offer: Option<Offer>,
+        payload: Option<&[u8]>,
     ) -> Result<(), Full> {
         let mut frame = Frame { header, crcs: BlockCrcs::default(), payload: None };
-        if let Some(offer) = offer {
-            let bytes = offer.encode();
-            frame.header.payload_len = OFFER_BYTES as u32;
-            frame.crcs.push(block_crc(&bytes));
-            frame.payload = Some(IoBuf::copy_of(&bytes).map_err(|_| Full)?);
+        if let Some(bytes) = payload {
+            frame.header.payload_len = bytes.len() as u32;
+            frame.crcs.push(block_crc(bytes));
+            frame.payload = Some(IoBuf::copy_of(bytes).map_err(|_| Full)?);
         }
         self.call(io, |tcp, io| tcp.send(io, conn, frame))
     }

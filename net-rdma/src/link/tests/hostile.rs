@@ -27,7 +27,7 @@ fn message_with(
 /// The device of an end has done all that it was asked for.
 fn complete_all(end: &mut End) {
     while let Some(Posted { seq, .. }) = end.sends.pop_front() {
-        end.link.on_completed(seq);
+        end.link.on_completed(seq).unwrap();
     }
 }
 

@@ -141,7 +141,7 @@ fn link(input: &[u8], window_keys: &[u32]) {
             4 => {
                 for _ in 0..=(step >> 3) {
                     let Some((seq, _)) = end.sends.pop_front() else { break };
-                    end.link.on_completed(seq);
+                    assert_eq!(end.link.on_completed(seq), Ok(()), "only an encrypted link fails here");
                 }
             }
             5 => end.push(usize::from(step >> 3) * 4096),
