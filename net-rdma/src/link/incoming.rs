@@ -41,6 +41,8 @@ pub(super) struct Incoming {
     cipher: Option<Box<LinkCipher>>,
     /// Messages that have been dealt with, and whose credits are not owed yet.
     consumed: u16,
+    /// Those of them that were nothing but credits.
+    consumed_for_credits: u16,
     /// The payload of the last large frame comes in segments.
     is_segmented: bool,
     /// Frames not delivered yet; the first one's number is `first`.
@@ -50,7 +52,7 @@ pub(super) struct Incoming {
     parts: VecDeque<Part>,
     /// Parts announced since the beginning.
     parts_announced: u64,
-    /// The arena had no buffer of this size. The peer gets no credits until it has one, which bounds what goes to the heap.
+    /// The arena had no buffer of this size. The peer gets no credits for frames until it has one, which bounds what goes to the heap.
     starved_of: Option<usize>,
     /// Memory of the host program's for the payloads of large replies, by request.
     expected: Vec<(u64, IoBuf)>,
@@ -89,12 +91,16 @@ impl Incoming {
     /// Lets the peer send more, if there is room for it.
     pub(super) fn return_credits(&mut self, arena: &Arena, outgoing: &mut Outgoing) -> BufferSupply {
         if self.starved_of.is_some_and(|len| arena.alloc(len).is_err()) {
+            // The memory may be held by our own frames, which leave only while the peer can return credits for them.
+            self.consumed -= self.consumed_for_credits;
+            outgoing.credits.owe(std::mem::take(&mut self.consumed_for_credits));
             return BufferSupply::Short;
         }
         self.starved_of = None;
 
         if self.arrivals.len() < usize::from(RECEIVES) {
             outgoing.credits.owe(std::mem::take(&mut self.consumed));
+            self.consumed_for_credits = 0;
         }
         BufferSupply::Enough
     }
@@ -129,7 +135,7 @@ impl Incoming {
             MessageKind::Large => self.on_large(buffer, bytes, part_tag)?,
             MessageKind::Part => self.on_part(buffer, bytes, part_tag)?,
             MessageKind::Done => outgoing.windows.on_read(message.value)?,
-            MessageKind::Credits => {}
+            MessageKind::Credits => self.consumed_for_credits += 1,
             MessageKind::Probe => signal = Some(ProbeSignal::Probe),
             MessageKind::ProbeReply => signal = Some(ProbeSignal::ProbeReply),
         }
