@@ -19,6 +19,9 @@ const TEST_PACKAGES: [TestPackage; 3] = [
         dir: "net-rdma",
         run_by: &[
             "net_rdma_passes_the_conformance_suite",
+            "net_rdma_encrypts_short_streams",
+            "net_rdma_passes_the_suite_encrypted",
+            "net_rdma_encrypts_without_windows_and_srq",
             "net_rdma_works_where_there_is_only_ipv6",
             "net_rdma_works_without_windows_and_srq",
         ],

@@ -88,9 +88,10 @@ const CUT_PLANS: [CutPlan; 3] = [
 ];
 
 /// What a short run tests in the boot that ends with its one power cut.
-const SHORT: [&str; 3] = [
+const SHORT: [&str; 4] = [
     "disks_pass_the_conformance_suite",
     "net_rdma_passes_the_conformance_suite",
+    "net_rdma_encrypts_short_streams",
     "a_machine_is_served_over_rdma",
 ];
 /// The drive on which the loop's own disks are.

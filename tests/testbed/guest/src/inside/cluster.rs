@@ -5,10 +5,11 @@ use super::{Context, system::utf8};
 use crate::error::{GuestError, demand};
 use crate::program;
 use admin_cluster::Error;
-use admin_cluster::cluster::Cluster;
+use admin_cluster::cluster::{Cluster, Contact};
 use admin_cluster::scrape::scrape;
 use admin_reports::health::ClusterStatus;
 use demo::fleet::{Fleet, FleetPlan};
+use drystone::KeySource;
 use reactor::backend::Backend;
 use rustix::process::Signal;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -54,6 +55,8 @@ pub fn disk_files(dir: &Path) -> Vec<Vec<PathBuf>> {
 pub struct Nodes {
     fleet: Fleet,
     drystone: PathBuf,
+    /// The secret of a closed cluster.
+    key_file: Option<PathBuf>,
     /// The flag of `pool create` that says what kind of pool it makes.
     pub kind: [&'static str; 2],
     /// Whether that pool lies on hard disks and others at once.
@@ -105,12 +108,11 @@ impl Nodes {
         flags: &[&str],
         addresses: &[Ipv4Addr],
     ) -> Result<Self, GuestError> {
-        let mut nodes = Self::prepare_at(context, dir, disks, disk_bytes, flags, addresses)?;
-        nodes.fleet.variables.push((LEASE_VARIABLE, LONG_LEASE_MS.to_string().into()));
-        nodes.start_all()
+        Self::prepare_at(context, dir, disks, disk_bytes, flags, addresses)?.with_long_leases().start_all()
     }
 
-    fn prepare_at(
+    /// Nodes that have yet to be started, with the arguments of `start_at`.
+    pub fn prepare_at(
         context: &Context,
         dir: &Path,
         disks: &[Vec<PathBuf>],
@@ -144,11 +146,23 @@ impl Nodes {
         }
 
         let copies = if disks.len() == 1 { "1" } else { COPIES };
-        Ok(Self { fleet, drystone, kind: ["--copies", copies], mixes_classes: false })
+        Ok(Self { fleet, drystone, key_file: None, kind: ["--copies", copies], mixes_classes: false })
+    }
+
+    /// Gives nodes that have not started yet the leases of `start_with_long_leases`.
+    pub fn with_long_leases(mut self) -> Self {
+        self.fleet.variables.push((LEASE_VARIABLE, LONG_LEASE_MS.to_string().into()));
+        self
+    }
+
+    /// Closes a cluster that has not started yet. `admin` and `command` have its secret.
+    pub fn closed(mut self, encrypt: bool) -> Result<Self, GuestError> {
+        self.key_file = Some(self.fleet.close(encrypt)?);
+        Ok(self)
     }
 
     /// Starts all at once, since each needs the others to be ready.
-    fn start_all(mut self) -> Result<Self, GuestError> {
+    pub fn start_all(mut self) -> Result<Self, GuestError> {
         let count = self.fleet.nodes.len();
         (0..count).try_for_each(|index| self.start(index))?;
         (0..count).try_for_each(|index| self.wait_ready(index))?;
@@ -180,7 +194,8 @@ impl Nodes {
 
     /// Administration in this process.
     pub fn admin(&self) -> Result<Cluster, GuestError> {
-        Ok(Cluster::at(&self.fleet.controls())?)
+        let key = self.key_file.as_ref().map(KeySource::file).unwrap_or_default();
+        Ok(Contact { cluster: Some(self.cluster_flag()), key, ..Contact::default() }.connect()?)
     }
 
     /// Control addresses, as `--cluster` wants them.
@@ -318,6 +333,9 @@ impl Nodes {
     /// Runs the command on this cluster and returns what it printed.
     pub fn command(&self, args: &[&str]) -> Result<String, GuestError> {
         let mut command = Command::new(&self.drystone);
+        if let Some(file) = &self.key_file {
+            command.env("DRYSTONE_KEY_FILE", file);
+        }
         program::run(command.args(args).env("DRYSTONE_CLUSTER", self.fleet.cluster_flag()))
     }
 

@@ -23,6 +23,8 @@ const SERVED_MIN: u64 = 5;
 pub const PACKETS_MIN: u64 = 3_000;
 /// The same of the conformance suite: a quarter of its longest stream.
 const SUITE_PACKETS_MIN: u64 = 6_000;
+/// The same without that stream: a third of what follows the paced frames of the next longest.
+const SHORT_SUITE_PACKETS_MIN: u64 = 200;
 /// Flags with which fio writes a whole image and verifies it.
 pub const VERIFY: [&str; 4] = ["--size=100%", "--verify=crc32c", "--verify_fatal=1", "--verify_state_save=0"];
 /// Connections of a node that use RDMA.
@@ -115,7 +117,28 @@ impl Fabric {
 pub fn net_rdma_passes_the_conformance_suite(context: &Context) -> Result<(), GuestError> {
     let device = rdma::make()?;
     let tests = context.manifest.test_program("net-rdma", "conformance")?;
-    let said = program::run(Command::new(&tests.path).args(["--ignored", "--test-threads=1"]))?;
+    let flags = ["--ignored", "--test-threads=1", "--skip", "encrypted"];
+    let said = program::run(Command::new(&tests.path).args(flags))?;
+    demand(said.contains("test result: ok. 2 passed"), || said.clone())?;
+    device.has_carried(SUITE_PACKETS_MIN)
+}
+
+/// The suite with encryption, but without its longest stream. It runs by itself, so that all packets that are counted are encrypted.
+pub fn net_rdma_encrypts_short_streams(context: &Context) -> Result<(), GuestError> {
+    let device = rdma::make()?;
+    let tests = context.manifest.test_program("net-rdma", "conformance")?;
+    let said = program::run(Command::new(&tests.path).args(["--ignored", "encrypted_connections"]))?;
+    demand(said.contains("test result: ok. 1 passed"), || said.clone())?;
+    device.has_carried(SHORT_SUITE_PACKETS_MIN)
+}
+
+/// The same with that stream, and with these features of the device disabled.
+pub fn net_rdma_passes_the_suite_encrypted(context: &Context, disabled: &str) -> Result<(), GuestError> {
+    let device = rdma::make()?;
+    let tests = context.manifest.test_program("net-rdma", "conformance")?;
+    let mut command = Command::new(&tests.path);
+    command.args(["--ignored", "--test-threads=1", "encrypted"]).env("DRYSTONE_RDMA_DISABLE", disabled);
+    let said = program::run(&mut command)?;
     demand(said.contains("test result: ok. 2 passed"), || said.clone())?;
     device.has_carried(SUITE_PACKETS_MIN)
 }

@@ -5,7 +5,7 @@
 //! them, `hostile_peer` and `plain_peer` queue pairs without a transport. The tests themselves: `environment`, `disk`,
 //! `serving`, `commands`, `doctor`, `fabric`, `compare` (with `plain`), `hostile` (with `keys` and `offers`), `map`, `database`,
 //! `outage` and `figures` (all four with `mapping`), `roce`, `networks`, `scale` (with `crowd`), `vhost`, `udev`, `csi`, `nfs`,
-//! `bond`, `power_cut`.
+//! `bond`, `encryption`, `power_cut`.
 
 mod bond;
 mod cluster;
@@ -17,6 +17,7 @@ mod database;
 mod disk;
 mod doctor;
 mod drive;
+mod encryption;
 mod environment;
 mod fabric;
 mod figures;
@@ -493,6 +494,30 @@ pub const TESTS: &[Test] = &[
         about: "the environment conformance suite over soft RoCE, in launched cores and foreign hosts",
         phases: ORDINARY,
         run: fabric::net_rdma_passes_the_conformance_suite,
+    },
+    Test {
+        name: "net_rdma_encrypts_short_streams",
+        about: "the suite in launched cores with encrypted connections, without its longest stream",
+        phases: ORDINARY,
+        run: fabric::net_rdma_encrypts_short_streams,
+    },
+    Test {
+        name: "net_rdma_passes_the_suite_encrypted",
+        about: "the same with that stream",
+        phases: ORDINARY,
+        run: |context| fabric::net_rdma_passes_the_suite_encrypted(context, ""),
+    },
+    Test {
+        name: "net_rdma_encrypts_without_windows_and_srq",
+        about: "the same as on a card that has neither",
+        phases: ORDINARY,
+        run: |context| fabric::net_rdma_passes_the_suite_encrypted(context, "windows,srq"),
+    },
+    Test {
+        name: "an_encrypted_cluster_uses_rdma_and_shows_no_text",
+        about: "verified I/O; no packet has the marked text, which is found without encryption",
+        phases: ORDINARY,
+        run: encryption::an_encrypted_cluster_uses_rdma_and_shows_no_text,
     },
     Test {
         name: "net_rdma_works_where_there_is_only_ipv6",
