@@ -131,7 +131,7 @@ pub struct CreateArgs {
     /// Let everybody in who reaches a node, without keys or encryption
     #[arg(long)]
     open: bool,
-    /// Encrypt data connections. `off` is for trusted networks, and allows RDMA [default: on]
+    /// Encrypt data connections. `off` is for trusted networks, and saves CPU time [default: on]
     #[arg(long, conflicts_with = "open")]
     encrypt: Option<Switch>,
     /// Print no join token, as where the output goes to a log. `drystone cluster token` makes one

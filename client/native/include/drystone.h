@@ -138,7 +138,7 @@ int drystone_close(struct drystone_client *client, uint64_t image);
 int drystone_size(struct drystone_client *client, uint64_t image, uint64_t *size_bytes);
 
 // Registers `len` bytes at `memory`: over RDMA large writes go from there, and large reads come there, without a copy.
-// Over TCP, and after an error, all works as without it. Take whole pages that hold nothing else.
+// Over TCP, with encryption, and after an error, all works as without it. Take whole pages that hold nothing else.
 //
 // # Safety
 // `client` came from `drystone_connect`; the memory stays valid until `drystone_unregister`, or until the client was freed.

@@ -421,7 +421,7 @@ fn buffer(ptr: *mut c_void, len: usize) -> Result<IoBuf, Failure> {
 }
 
 /// Registers `len` bytes at `memory`: over RDMA large writes go from there, and large reads come there, without a copy.
-/// Over TCP, and after an error, all works as without it. Take whole pages that hold nothing else.
+/// Over TCP, with encryption, and after an error, all works as without it. Take whole pages that hold nothing else.
 ///
 /// # Safety
 /// `client` came from `drystone_connect`; the memory stays valid until `drystone_unregister`, or until the client was freed.

@@ -34,7 +34,7 @@ fn unencrypted_data(view: &View) -> Option<Problem> {
     view.access.policy.filter(|(policy, _)| policy.clients == Clients::Keys && !policy.encrypt)?;
 
     let sentence = "data crosses the network in clear text";
-    let remedy = "`drystone cluster secure --encrypt on` ends that, and the use of RDMA";
+    let remedy = "`drystone cluster secure --encrypt on` ends that";
     Some(Problem::new(ProblemKind::DataUnencrypted, Subject::cluster(), sentence, remedy))
 }
 

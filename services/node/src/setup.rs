@@ -66,16 +66,8 @@ pub struct Founding {
     pub hides_token: bool,
 }
 
-/// The RDMA devices of this host.
-const RDMA_DEVICES: &str = "/sys/class/infiniband";
-const RDMA_UNUSED: &str = "this host has an RDMA card, which encrypted connections cannot use: data goes by TCP, with more latency \
-                           and CPU time. On a network that you trust, give --encrypt off";
 const ENCRYPTION_UNCHANGED: &str =
     "--encrypt does not change a cluster that exists: see `drystone cluster secure --encrypt`";
-
-fn has_rdma_card() -> bool {
-    std::fs::read_dir(RDMA_DEVICES).is_ok_and(|mut devices| devices.next().is_some())
-}
 
 /// What to say to somebody who asks for a closed or an open cluster, and has another kind.
 fn disagreement(closed: bool, own: Option<NodeSecrets>) -> Option<&'static str> {
@@ -139,9 +131,6 @@ pub fn create<'a>(
         .as_ref()
         .map(|secret| (placement::access::ACCESS.to_owned(), serde_json::json!(secret.policy).to_string()));
     let mut setup = Setup::first(host, document, true, secret)?;
-    if is_closed && chosen.encrypt && has_rdma_card() {
-        setup.warnings.push(RDMA_UNUSED.to_owned());
-    }
     if !agree(&setup)? {
         return Ok(None);
     }

@@ -38,7 +38,7 @@ spec:
                     that exists stays as it is. False founds an open one, and opens none.
                   type: boolean
                 encrypt:
-                  description: False founds a closed cluster that does not encrypt data connections, for a trusted network or RDMA.
+                  description: False founds a closed cluster that does not encrypt data connections, for a trusted network.
                   type: boolean
                 config: {description: Further keys of node.toml., type: object, default: {}, x-kubernetes-preserve-unknown-fields: true}
                 resources:
