@@ -26,6 +26,8 @@ pub struct Cost {
     pub rate: f64,
     /// CPU microseconds of all processes for each operation.
     pub cpu_us: f64,
+    /// The nodes' part of that.
+    pub nodes_cpu_us: f64,
     /// Blocks that devices have read and written, and their operations, for each operation.
     pub read: f64,
     pub written: f64,
@@ -38,13 +40,35 @@ pub fn cost(setting: &mut Setting, job: &FioJob) -> Result<Cost, Error> {
         let count = |name: &str| setting.counter(&format!("drystone_slice_device_{name}_total"));
         ["read_bytes", "written_bytes", "operations"].into_iter().map(count).collect()
     };
-    let (before, cpu) = (counted(setting)?, setting.nodes_cpu()?);
+    let before = counted(setting)?;
+    let cpu_before = setting.nodes_cpu()?;
     let result = setting.run(job, &setting.image_target())?;
-    let (cpu, ops) = (setting.nodes_cpu()?.saturating_sub(cpu) + result.cpu, result.ios.max(1) as f64);
+    let nodes_cpu = setting.nodes_cpu()?.saturating_sub(cpu_before);
+
+    let ops = result.ios.max(1) as f64;
+    let micros_each = |cpu: Duration| cpu.as_secs_f64() * 1e6 / ops;
     let mut each = counted(setting)?.into_iter().zip(before).map(|(after, before)| (after - before) / ops);
     let mut next = || each.next().unwrap_or(f64::NAN);
-    let (read, written) = (next() / BLOCK_BYTES as f64, next() / BLOCK_BYTES as f64);
-    Ok(Cost { rate: result.iops, cpu_us: cpu.as_secs_f64() * 1e6 / ops, read, written, device_ops: next() })
+    Ok(Cost {
+        rate: result.iops,
+        cpu_us: micros_each(nodes_cpu + result.cpu),
+        nodes_cpu_us: micros_each(nodes_cpu),
+        read: next() / BLOCK_BYTES as f64,
+        written: next() / BLOCK_BYTES as f64,
+        device_ops: next(),
+    })
+}
+
+/// One figure of both sides of each run.
+pub fn pairs(costs: &[[Cost; 2]], figure: fn(&Cost) -> f64) -> Vec<[f64; 2]> {
+    costs.iter().map(|pair| pair.each_ref().map(figure)).collect()
+}
+
+/// One run of small writes.
+pub fn random_writes() -> FioJob {
+    const WRITES: u64 = 200_000;
+
+    small("randwrite", WRITES, &["--norandommap"])
 }
 
 /// This many operations of 4 KiB.

@@ -8,8 +8,8 @@
 //! writes. `attached` and `front` measure the ways through `drystone attach`, `layers` and `storm` snapshots and clones,
 //! `aged` real size and age, `coded` erasure-coded pools, `keys` closed clusters, `files` a file system,
 //! `guest` what a virtual machine gets, `hypervisor` the threads of the attach service, `polling` what a node gains by not sleeping,
-//! `fairness` two images at once, `cores` hosts of several cores, `drives` full slices and many disks, `scans` the first scan,
-//! `rebuild` recovery beside clients.
+//! `fairness` two images at once, `cores` hosts of several cores, `full` full slices,
+//! `drives` many disks, `scans` the first scan, `rebuild` recovery beside clients.
 //! `compare` runs another revision, or Ceph, in turn with this one, and `s3` other stores.
 //!
 //! This room may know the client, and the parts of `cli` that start nodes and fio. Start reading at `run`.
@@ -23,7 +23,9 @@ mod drives;
 mod echo;
 mod fairness;
 mod files;
+mod flushless;
 mod front;
+mod full;
 mod guest;
 mod hypervisor;
 mod keys;
@@ -54,7 +56,7 @@ use std::time::Duration;
 #[derive(Parser, Debug)]
 #[command(
     name = "bench",
-    after_help = "Needs fio 3.33 or 3.39 and about 14 GiB free in /dev/shm, and 40 GB in /var/tmp."
+    after_help = "Needs fio 3.33 or 3.39 and about 14 GiB free in /dev/shm, and 40 GB in /var/tmp. The rows full-… need root."
 )]
 struct Args {
     /// One short run of each row instead of five, and small images for layers: to see that it works, not to quote
@@ -75,7 +77,7 @@ struct Args {
     /// Where the disks' files are made: a tmpfs
     #[arg(long, default_value = "/dev/shm")]
     dir: PathBuf,
-    /// Where the disks of the rows large-…, full-… and disks-… are made
+    /// Where the disks of the rows large-… and disks-… are made
     #[arg(long, default_value = "/var/tmp")]
     large_dir: PathBuf,
     /// Measure the rows fs-… again with this many files, up to a million of them in one directory
@@ -176,6 +178,7 @@ fn run(args: &Args) -> Result<(), Error> {
         rebuild::measure(&mut report, &args.dir, effort)?;
     }
     aged::measure(&mut report, &wanted, [&args.dir, &args.large_dir], effort)?;
+    full::measure(&mut report, &wanted, &args.dir, effort)?;
     drives::measure(&mut report, &wanted, &args.large_dir, effort)?;
     scans::measure(&mut report, &wanted, args, runs)?;
     layers::measure(&mut report, &wanted, &args.dir, effort)?;

@@ -253,6 +253,7 @@ impl Report {
         output::line(crate::hypervisor::YARDSTICKS)?;
         output::line(crate::polling::YARDSTICKS)?;
         output::line(crate::fairness::YARDSTICKS)?;
+        output::line(crate::full::YARDSTICKS)?;
         output::line(crate::drives::YARDSTICKS)?;
         output::line(crate::scans::YARDSTICKS)?;
         output::line(crate::cores::YARDSTICKS)?;

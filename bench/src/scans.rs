@@ -57,7 +57,8 @@ fn aftermath(setting: &mut Setting) -> Result<Duration, Error> {
     Ok((cpu_at_end - cpu_at_start).saturating_sub(resting))
 }
 
-fn scan(setting: &mut Setting, image: &str) -> Result<Measured, Error> {
+/// Reads an image once. The CPU time includes what that leads to.
+pub fn scan(setting: &mut Setting, image: &str) -> Result<Measured, Error> {
     setting.cluster.pause(COUNTED)?;
     let before = setting.nodes_cpu()?;
     let result = setting.run(&pass("read"), &setting.target(image))?;

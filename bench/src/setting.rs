@@ -1,5 +1,6 @@
 //! The setting: one core, tmpfs, three nodes, one image, one plain file.
 
+use crate::flushless::FlushlessDevice;
 use crate::latency_log::now_ms;
 use crate::rows::Row;
 use admin_cluster::Error;
@@ -106,6 +107,8 @@ pub struct Shape {
     pub flags: &'static [&'static str],
     /// The nodes and fio run without io_uring.
     pub uses_epoll: bool,
+    /// The nodes get their files as devices that take no flushes.
+    pub is_flushless: bool,
 }
 
 impl Shape {
@@ -121,6 +124,7 @@ impl Shape {
             policy: None,
             flags: &[],
             uses_epoll: false,
+            is_flushless: false,
         }
     }
 
@@ -215,6 +219,8 @@ pub fn start_and_idle(base: &Path, runs: usize) -> Result<Idle, Error> {
 pub struct Setting {
     // Dropped in this order: nodes before their files.
     fleet: Fleet,
+    _devices: Vec<FlushlessDevice>,
+    disk_files: Vec<PathBuf>,
     pub cluster: Cluster,
     engine: PathBuf,
     image_bytes: u64,
@@ -245,6 +251,15 @@ impl Setting {
     pub fn of(build: &Build, base: &Path, shape: Shape) -> Result<Self, Error> {
         let (dir, image_bytes) = (temp_dir(base)?, shape.image_bytes);
         let mut fleet = fleet(build, dir.path(), shape)?;
+        let disk_files = Vec::from_iter(fleet.nodes.iter().flat_map(|node| node.disks.clone()));
+
+        let mut devices = Vec::new();
+        for disk in fleet.nodes.iter_mut().flat_map(|node| &mut node.disks).filter(|_| shape.is_flushless) {
+            let device = FlushlessDevice::over(disk)?;
+            disk.clone_from(&device.path);
+            devices.push(device);
+        }
+
         let secret = shape.policy.map(|policy| fleet.close(policy.encrypt)).transpose()?;
         fleet.start_all()?;
         let key = secret.as_ref().map_or_else(KeySource::none, KeySource::file);
@@ -264,6 +279,8 @@ impl Setting {
         let engine = build.file("libdrystone_fio.so")?;
         Ok(Self {
             fleet,
+            _devices: devices,
+            disk_files,
             cluster,
             engine,
             image_bytes,
@@ -368,8 +385,7 @@ impl Setting {
             let file = File::options().write(true).open(path)?;
             Ok(fallocate(&file, FallocateFlags::empty(), 0, file.metadata()?.len())?)
         };
-        let mut disks = self.fleet.nodes.iter().flat_map(|node| &node.disks);
-        disks.try_for_each(allocate).map_err(io("allocate a disk's file"))
+        self.disk_files.iter().try_for_each(allocate).map_err(io("allocate a disk's file"))
     }
 
     /// Runs a row on a target.
