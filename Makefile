@@ -232,7 +232,7 @@ bench: counts
 	$(CARGO) test --release -q -p engine --lib -- --ignored --nocapture a_million
 	$(CARGO) test --release -q -p engine-control --lib -- --ignored --nocapture turns_at_the_reference_cluster
 	$(CARGO) test --release -q -p placement --test layout -- --ignored --nocapture
-	$(CARGO) test --release -q -p net-tcp --lib -- --ignored --nocapture cost::
+	$(CARGO) test --release -q -p net-tcp --lib -- --ignored --nocapture encryption_adds
 	$(TARGET)/release/bench $(FLAGS)
 	$(TARGET)/release/bench --without-io-uring $(FLAGS)
 	$(BUILT)/guest run --filter figures --programs $(BUILT)/../release

@@ -14,8 +14,6 @@
 mod aligned;
 mod congestion;
 mod conn;
-#[cfg(test)]
-mod cost;
 mod info;
 mod listener;
 mod op;

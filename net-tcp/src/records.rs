@@ -215,3 +215,6 @@ impl RecordReader {
         open_first(&mut self.cipher, stream, &mut self.pending, to)
     }
 }
+
+#[cfg(test)]
+mod tests;
