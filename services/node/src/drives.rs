@@ -128,7 +128,7 @@ impl NewDisk {
     fn slices_in(&self, cluster: ClusterId, batch: &[PathBuf]) -> usize {
         let config = self.read_config().filter(|config| config.cluster.id == Some(cluster));
         let known = config.as_ref().and_then(|config| config.node.disks.as_deref()).unwrap_or_default();
-        let slicing = Slicing::of(known, batch, core_settings(config.as_ref()));
+        let slicing = Slicing::of(known, batch, config.as_ref().and_then(named_cores));
         slicing.slices(self.given_slices(), self.file.bytes(&self.disk), self.is_hard_disk())
     }
 
@@ -137,7 +137,8 @@ impl NewDisk {
         let config = self.read_config().filter(|config| config.node.id.is_none_or(|id| id == node));
         let disks = current.view.nodes().get(&node).into_iter().flat_map(|record| &record.disks);
         let known: Vec<PathBuf> = disks.map(|disk| PathBuf::from(&disk.path)).collect();
-        let slicing = Slicing::of(&known, std::slice::from_ref(&self.disk), core_settings(config.as_ref()));
+        let slicing =
+            Slicing::of(&known, std::slice::from_ref(&self.disk), config.as_ref().and_then(named_cores));
         slicing.slices(self.slices, self.file.bytes(&self.disk), self.is_hard_disk())
     }
 
@@ -249,9 +250,8 @@ impl NewDisk {
     }
 }
 
-fn core_settings(config: Option<&ConfigFile>) -> CoreSettings<'_> {
-    config
-        .map_or_default(|config| CoreSettings { cores: config.node.cores, cpus: config.node.cpus.as_deref() })
+fn named_cores(config: &ConfigFile) -> Option<usize> {
+    CoreSettings { cores: config.node.cores, cpus: config.node.cpus.as_deref() }.named_count()
 }
 
 /// The cluster that disks are prepared for: that of this configuration, or else of this host's.

@@ -1,7 +1,6 @@
 //! How many slices a new disk gets.
 
 use super::{DEFAULT_SLICES, class};
-use crate::layout::CoreSettings;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
@@ -23,7 +22,7 @@ pub struct Slicing {
 
 impl Slicing {
     /// For a host that has the disks `known`, and gets those in `new`. No drive is read, as one of them may hang.
-    pub fn of(known: &[PathBuf], new: &[PathBuf], settings: CoreSettings<'_>) -> Self {
+    pub fn of(known: &[PathBuf], new: &[PathBuf], named_cores: Option<usize>) -> Self {
         // A drive that is gone may have been a hard disk. A new file may be yet to be made.
         let present = known.iter().filter(|path| path.exists()).chain(new);
         let flash = present.filter(|path| class::suggest(path) != "hdd");
@@ -31,7 +30,7 @@ impl Slicing {
         // A drive has several names.
         let ssds =
             BTreeSet::from_iter(flash.map(|path| path.canonicalize().unwrap_or_else(|_| path.clone())));
-        Self { ssds: ssds.len(), named_cores: settings.named_count() }
+        Self { ssds: ssds.len(), named_cores }
     }
 
     /// The slices of a disk: those asked for, one for a hard disk, or as many of the host's usual number as fit.
@@ -80,7 +79,7 @@ mod tests {
         let [link, gone, unmade] = ["link", "gone", "unmade"].map(|name| dir.path().join(name));
         std::os::unix::fs::symlink(disk.path(), &link).unwrap();
 
-        let host = Slicing::of(&[disk.path().into(), gone], &[link, unmade], CoreSettings::default());
+        let host = Slicing::of(&[disk.path().into(), gone], &[link, unmade], None);
         assert_eq!(host.ssds, 2);
     }
 }

@@ -127,7 +127,7 @@ impl Disk {
             Err(error) => disks::other_contents(error)?,
         };
         let settings = CoreSettings { cores: config.cores, cpus: config.cpus.as_deref() };
-        let slicing = Slicing::of(&config.disks, &[], settings);
+        let slicing = Slicing::of(&config.disks, &[], settings.named_count());
         let slices = slicing.slices(args.slices, bytes, disks::is_hard_disk(path, args.fast.is_some()));
         disks::plan(path, disks::lock(path)?.info().size_bytes, config.cluster, None, slices)?;
         let note = disks::hard_disk_note(disks::class::suggest(path), args.slices, args.fast.is_some());
