@@ -162,6 +162,9 @@ impl Judge<'_, Fault> {
         }
         self.serve_for(OUT_AFTER_S + OUTAGE_S)?;
         self.settle()?;
+
+        // The reboots that follow end an exclusion, and the next one may blame another host.
+        self.judge_second_death()?;
         Ok(self.outcome())
     }
 
@@ -251,9 +254,9 @@ impl Judge<'_, Fault> {
         Ok(())
     }
 
-    fn play_second_death(&mut self) -> Result<(), Over> {
-        self.stage = "the second fault";
-        let Fault { part, kind, second } = self.plot;
+    /// What the second fault would do to each PG now. It must lose nothing, unless the first one was a death too.
+    fn judge_second_death(&mut self) -> Result<Vec<Fate>, Over> {
+        let Fault { kind, second, .. } = self.plot;
         let (view, _) = self.script.map();
         let pool = self.script.pool();
         let lost = self.script.slices_of(second);
@@ -270,7 +273,15 @@ impl Judge<'_, Fault> {
         self.require(!is_only_death || unreadable == 0, "lost", || {
             format!("{unreadable} PGs depend on {second}")
         })?;
+        Ok(fates)
+    }
 
+    fn play_second_death(&mut self) -> Result<(), Over> {
+        self.stage = "the second fault";
+        let Fault { part, second, .. } = self.plot;
+        let fates = self.judge_second_death()?;
+
+        let (view, _) = self.script.map();
         let roster = self.script.world.cluster.board.borrow().roster();
         let loses_majority = second.role() == Role::Host
             && StopImpact::of(&view, &roster, self.script.node_of(second.host)).loses_majority;
