@@ -1,8 +1,8 @@
 //! Free space of a slice: one bit per 4 KiB block, in memory only, rebuilt on open.
 //!
 //! Two levels of counts over the bits let a search skip what is full: per 4096 blocks and per 4 Mi
-//! blocks. Searches go round from a cursor (next fit), so that consecutive writes lie side by side. They keep to the *zone* at the
-//! slice's beginning (`placing`). Beyond it they take the lowest run, so that the end stays unwritten.
+//! blocks. Searches go round from a cursor (next fit), so that consecutive writes lie side by side. Long runs and the log's short ones
+//! are sought in the *zone* at the slice's beginning (`placing`). Beyond it the lowest long run is taken, so that the end stays unwritten.
 //!
 //! One more bit for each word says whether a *long* run begins there: one that holds an object. So those are found at once, however
 //! few they are, and a search for a short run can leave them alone.
@@ -100,7 +100,7 @@ pub(crate) struct Bitmap {
     front_long_words: u64,
     /// Where the back continues.
     back_cursor: u64,
-    /// The blocks of the front below this one are preferred for the index, and avoided by all else. 0 without such a zone.
+    /// The blocks of the front below this one are preferred for the index, and avoided by all else. 0 without such an area.
     index_end: u64,
     index_cursor: u64,
     /// While the device lacks space: the bits of `words` that are set for free blocks (`slice::room`).
@@ -301,7 +301,7 @@ impl Bitmap {
         self.keep_clear.contains(&block)
     }
 
-    /// Makes the blocks below `end` the zone of the index.
+    /// Makes the blocks below `end` the area of the index.
     pub(crate) fn set_index_zone(&mut self, end: u64) {
         self.index_end = end;
     }
@@ -329,7 +329,7 @@ impl Bitmap {
         self.free - self.front_free
     }
 
-    /// Takes up to `want` blocks for pages or nodes: of the next hole in their zone, else as near to it as possible.
+    /// Takes up to `want` blocks for pages or nodes: of the next hole in their area, else as near to it as possible.
     pub(crate) fn take_for_index(&mut self, want: u64) -> Option<Extent> {
         if self.index_end == 0 || self.front_free == 0 {
             return self.take(want);

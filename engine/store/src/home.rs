@@ -10,6 +10,8 @@ use crate::page::WHITEOUT;
 
 /// The most blocks that a home spans.
 pub(crate) const HOME_BLOCKS: u64 = OBJECT_BLOCKS as u64;
+// `home_of` holds such a stretch in a `u32`.
+const _: () = assert!(HOME_BLOCKS == u32::BITS as u64);
 /// The fewest of an object's blocks that make a home.
 pub(crate) const HOME_BLOCKS_MIN: u32 = 16;
 

@@ -1,36 +1,26 @@
-//! A set of numbers at one bit each, in which the next member is found quickly however far away it is.
+//! A set of numbers at one bit each, in which the next member is found in a few steps however far away it is.
 //!
 //! # Invariants
 //!
-//! - A bit of `summary` is set exactly when its word of `words` is not zero.
+//! - The summary holds the indexes of exactly those words that are not zero. A set of one word has none.
 
 use crate::alloc::{WORD_BITS, ones};
 
 pub(crate) struct SparseBits {
     words: Vec<u64>,
-    summary: Vec<u64>,
-}
-
-/// Words in which the first `count` bits are set.
-fn filled(count: u64) -> Vec<u64> {
-    (0..count).step_by(WORD_BITS as usize).map(|first| ones(count - first)).collect()
-}
-
-/// The lowest set bit from `from` on that lies in the same word.
-#[inline]
-fn next_in_word(words: &[u64], from: u64) -> Option<u64> {
-    let ahead = words.get((from / WORD_BITS) as usize)? >> (from % WORD_BITS);
-    (ahead != 0).then(|| from + u64::from(ahead.trailing_zeros()))
+    summary: Option<Box<SparseBits>>,
 }
 
 impl SparseBits {
     /// All numbers below `end`, which are the only ones that it can hold.
     pub(crate) fn all_below(end: u64) -> Self {
-        Self { words: filled(end), summary: filled(end.div_ceil(WORD_BITS)) }
+        let words = Vec::from_iter((0..end).step_by(WORD_BITS as usize).map(|first| ones(end - first)));
+        let summary = (words.len() > 1).then(|| Box::new(Self::all_below(words.len() as u64)));
+        Self { words, summary }
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        (self.words.capacity() + self.summary.capacity()) * size_of::<u64>()
+        self.words.capacity() * size_of::<u64>() + self.summary.as_ref().map_or(0, |summary| summary.bytes())
     }
 
     #[inline]
@@ -48,25 +38,21 @@ impl SparseBits {
         *word ^= 1 << (number % WORD_BITS);
 
         if was_empty != (*word == 0)
-            && let Some(summary) = self.summary.get_mut((index / WORD_BITS) as usize)
+            && let Some(summary) = &mut self.summary
         {
-            *summary ^= 1 << (index % WORD_BITS);
+            summary.toggle(index);
         }
     }
 
     /// The lowest member from `from` on.
     pub(crate) fn next_from(&self, from: u64) -> Option<u64> {
-        if let Some(found) = next_in_word(&self.words, from) {
-            return Some(found);
+        let ahead = self.words.get((from / WORD_BITS) as usize)? >> (from % WORD_BITS);
+        if ahead != 0 {
+            return Some(from + u64::from(ahead.trailing_zeros()));
         }
 
-        let after = from / WORD_BITS + 1;
-        let index = next_in_word(&self.summary, after).or_else(|| {
-            let skipped = (after / WORD_BITS + 1) as usize;
-            let found = skipped + self.summary.get(skipped..)?.iter().position(|bits| *bits != 0)?;
-            next_in_word(&self.summary, found as u64 * WORD_BITS)
-        })?;
-        next_in_word(&self.words, index * WORD_BITS)
+        let index = self.summary.as_ref()?.next_from(from / WORD_BITS + 1)?;
+        Some(index * WORD_BITS + u64::from(self.words.get(index as usize)?.trailing_zeros()))
     }
 }
 

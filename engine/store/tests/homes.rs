@@ -1,6 +1,7 @@
 //! Where small writes go: to their object's home on a slice that is half full, and else to the slice's first part.
 use crate::common::aging::Aging;
 use crate::common::*;
+use crate::order::device_reads;
 use engine_store::*;
 
 /// Lengths in blocks: 60 % of 4 KiB, 30 % of 16 KiB and 10 % of 64 KiB.
@@ -26,6 +27,16 @@ fn from_half_full_on_a_first_scan_takes_few_reads_and_moves_little() {
         );
         assert!(reads <= 24.0 && moved <= 0.05 && map_bytes <= 195);
     }
+}
+
+#[test]
+fn an_object_that_is_filled_by_small_writes_on_a_crowded_slice_lies_in_one_piece() {
+    let mut slice = Aging::new();
+    slice.fill(60);
+
+    let blocks = (0..32).map(|block| (slice.objects, block)).collect();
+    slice.write(1, 32, blocks);
+    assert_eq!(device_reads(&mut slice.env, &mut slice.store, object(1, slice.objects), &[0; 32]), 1);
 }
 
 #[test]

@@ -3,8 +3,8 @@
 //! `flush` seals the commit being built and submits it: usually one device write, commit block first and data after it.
 //! While enough commits are in flight the next one keeps filling, so batches grow with load by themselves.
 //!
-//! On a crowded slice the data goes into holes (`placing`), so a commit has many pieces. A drive with a volatile cache takes those into its cache, and
-//! one flush makes them durable together.
+//! On a crowded slice the data goes into holes (`placing`), so a commit has many pieces. A drive with a volatile cache takes those into
+//! its cache, and one flush makes them durable together.
 
 use reactor::{DiskError, DiskOp, Env, IoBuf};
 use wire::{BLOCK_BYTES, OBJECT_BLOCKS};

@@ -8,7 +8,8 @@
 //! Log and strays go round in the slice's first part, the *zone*, which grows with the data. A drive keeps every block that was ever
 //! written, so what the slice leaves alone is spare flash for the drive's garbage collection.
 //!
-//! Once long runs are *scarce*, they are kept for large writes, which would otherwise fall into hundreds of pieces.
+//! Once long runs are *scarce*, they are kept for large writes, which would otherwise fall into hundreds of pieces. Small writes without
+//! a home then take holes: on a crowded slice wherever those are.
 
 use std::ops::Range;
 
@@ -69,7 +70,7 @@ impl SliceStore {
     }
 
     /// Takes a run for the log's head. On a crowded slice it is mostly for commit blocks, which a checkpoint frees together, and it
-    /// must leave the holes of homes alone.
+    /// leaves the holes of homes alone while there is a long run.
     pub(crate) fn take_extent(&mut self, least: u64) -> Option<Extent> {
         let want = self.extent_blocks(least);
         if self.is_on_hard_disk() {
@@ -111,7 +112,7 @@ impl SliceStore {
         if is_large && self.log.head().len < want { self.space.take(want) } else { None }
     }
 
-    /// Takes `len` blocks in a row in an object's home, or else among strays. `None` if it has no home.
+    /// Takes `len` blocks in a row in an object's home, or else among strays. `None` if it has no home, or no hole for new blocks.
     fn take_at_home(&mut self, slot: u32, block: usize, len: u64) -> Option<Extent> {
         let (old, home) = self.locate(slot, block)?;
         // The first and the last blocks of a home may be holes, too.
@@ -124,7 +125,9 @@ impl SliceStore {
         } else {
             self.space.take_in(home, len).or_else(|| self.space.take_in(around, len))
         };
-        hole.or_else(|| self.space.take_away(len))
+
+        // A block that is new leaves no hole, and belongs beside the object's other new ones.
+        if old <= WHITEOUT { hole } else { hole.or_else(|| self.space.take_away(len)) }
     }
 
     /// The address of a block and its object's home. `None` without a home, or if it would have to be read.

@@ -7,8 +7,8 @@
 //! Once a second the owner gives it a *turn* of some ranges, one after the other. There are none where space is short, as that is used
 //! again at once. Whatever goes wrong costs nothing but the space.
 //!
-//! What was discarded is remembered in memory (`trimmed`). So each start discards everything once more, and preparing a used SSD needs
-//! no pass of its own. An idle slice makes a checkpoint when that frees enough, or deleted objects would hold their space until the
+//! What was discarded is remembered in memory (`trimmed`). So each start discards everything once more.
+//! An idle slice makes a checkpoint when that frees enough, or deleted objects would hold their space until the
 //! next change.
 //!
 //! *Limits:* drives need Linux 6.12, older kernels can only write zeroes; a drive that refuses one discard gets no

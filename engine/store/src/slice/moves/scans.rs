@@ -41,6 +41,12 @@ pub(crate) fn is_scattered(blocks: u32, reads: u32) -> bool {
     u64::from(blocks) >= LARGE_BLOCKS && reads * BLOCKS_PER_READ_MIN > blocks
 }
 
+/// Whether one read shows that its blocks are not scattered, although they lie in many pieces. A small one shows nothing.
+fn is_fetched_in_few_reads(found: &[BlockRef]) -> bool {
+    let stored = found.iter().filter(|block| block.addr > WHITEOUT).count() as u32;
+    u64::from(stored) >= LARGE_BLOCKS && !is_scattered(stored, reads_of(found))
+}
+
 /// An object that is being read in order.
 #[derive(Clone, Copy, Default)]
 struct ObjectScan {
@@ -85,6 +91,8 @@ impl ScanDetector {
             let pieces = std::mem::take(&mut scan.pieces);
             self.ordered_blocks += u64::from(blocks);
             self.ordered_pieces += u64::from(pieces);
+
+            // Pieces are quicker to count than device reads, and never fewer.
             return is_scattered(blocks, pieces);
         }
         false
@@ -133,10 +141,8 @@ impl SliceStore {
             return false;
         }
 
-        // Pieces are quicker to count than device reads, and never fewer. Only a large read shows which of them are fetched together,
-        // and a hard disk judges whole rows.
-        let can_judge = found.len() as u64 >= LARGE_BLOCKS && !self.is_on_hard_disk();
-        if can_judge && !is_scattered(found.len() as u32, reads_of(found)) {
+        // A hard disk judges whole rows.
+        if !self.is_on_hard_disk() && (self.lacks_long_runs() || is_fetched_in_few_reads(found)) {
             return false;
         }
 
