@@ -131,6 +131,7 @@ impl SumsReader {
         let mut assessment: Assessment = match serde_json::from_str(&last.value) {
             Ok(Some(page)) => page,
             Ok(None) => return SumsAnswer::Pending,
+            // The sums of another release may lack a field. The caller then adds them up itself.
             Err(_) => return SumsAnswer::Declined,
         };
 

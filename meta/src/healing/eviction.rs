@@ -136,7 +136,9 @@ impl Ledger<'_> {
         for pg in view.pgs_of_slice(slice).filter_map(|pg| Placed::of(view, pg)) {
             if pg.record.target.contains(&slice) {
                 *counts.entry(pg.id.pool).or_default() += 1;
-                candidates.extend(self.cost(pg, slice, round.impairments.get(&pg.id.pool)).zip(Some(pg)));
+                if let Some(cost) = self.cost(pg, slice, round.impairments.get(&pg.id.pool)) {
+                    candidates.push((cost, pg));
+                }
             }
         }
         // A primary has to hand over first.

@@ -341,8 +341,8 @@ impl Outgoing {
         Ok(())
     }
 
-    /// Up to `len` bytes of the first frame's payload where the device can read them: in place if possible, and else as a copy. With a cipher they are
-    /// nobody else's, so that they can be encrypted where they are.
+    /// Up to `len` bytes of the first frame's payload where the device can read them: in place if possible, and else as a copy.
+    /// With a cipher they are nobody else's, so that they can be encrypted where they are.
     #[inline]
     fn registered(
         &self,

@@ -1,7 +1,7 @@
 //! Registered memory for payloads that lie elsewhere: copies on their way out, parts on their way in.
 //!
 //! Copies of large payloads are held until the peer has fetched them, for which the peer may need memory that its own
-//! copies hold. So they never take from the arena, in which payloads from the peer land: a few buffers are set aside
+//! copies hold. So a plain link never takes them from the arena, in which payloads from the peer land: a few buffers are set aside
 //! for them, and one for parts on their way in, each of which needs it for one fetch only.
 //!
 //! Encrypted links copy most of their payloads, for which those few buffers would not do. They use the arena while it has plenty of room.
@@ -29,7 +29,7 @@ pub struct Staging {
     heads: Vec<IoBuf>,
     /// Memory of the host program's that the device reaches, too.
     lent: RefCell<Vec<Range<u64>>>,
-    /// Payloads and parts that were copied: none of those that lie in the arena from end to end.
+    /// Payloads and parts that were copied: on plain links, none of those that lie in the arena from end to end.
     copies: Cell<u64>,
 }
 

@@ -8,7 +8,7 @@ use std::fmt;
 pub const TAG_BYTES: usize = 16;
 /// The longest message that Noise allows, before encryption.
 pub const MESSAGE_BYTES_MAX: usize = u16::MAX as usize - TAG_BYTES;
-/// Messages under one key, 64 GiB at most. Then both sides derive the next key, as Noise's `Rekey` does.
+/// Messages under one key: 64 GiB at most by TCP, and 128 GiB by RDMA. Then both sides derive the next key, as Noise's `Rekey` does.
 const REKEY_MESSAGES: u64 = 1 << 20;
 /// The nonce that Noise reserves for deriving the next key.
 const REKEY_NONCE: u64 = u64::MAX;

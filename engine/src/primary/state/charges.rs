@@ -128,7 +128,7 @@ impl Charges {
 
         let charge = |&(image, blocks): &(ImageId, u64)| match self.images.get(&image).and_then(|it| it.last)
         {
-            // Whatever has gone since the count may have been the owner's.
+            // Blocks that were freed since the last count may all have been charged ones, so the charge falls by as many.
             Some(last) => (image, last.charged.saturating_sub(last.stored.saturating_sub(blocks))),
             // The first exempt snapshot has just been taken, and holds nothing alone yet.
             None => (image, blocks),

@@ -112,8 +112,13 @@ impl<'a> UnitWork<'a> {
     }
 }
 
-/// The place of a task: its unit, and its index there.
-type TaskIndex = (usize, usize);
+/// The place of a task.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct TaskIndex {
+    unit: usize,
+    /// Among the tasks of that unit.
+    task: usize,
+}
 
 struct BatchWork<'a> {
     run: &'a Run<'a>,
@@ -165,20 +170,21 @@ impl<'a> BatchWork<'a> {
     /// The tasks of the units that have neither failed nor ended.
     fn open_tasks(&self) -> Vec<TaskIndex> {
         let open = self.units.iter().enumerate().filter(|(_, unit)| unit.outcome == Outcome::Open);
-        open.flat_map(|(unit, work)| (0..work.tasks.len()).map(move |task| (unit, task))).collect()
+        open.flat_map(|(unit, work)| (0..work.tasks.len()).map(move |task| TaskIndex { unit, task }))
+            .collect()
     }
 
-    fn task(&self, (unit, task): TaskIndex) -> &Task<'a> {
+    fn task(&self, TaskIndex { unit, task }: TaskIndex) -> &Task<'a> {
         &self.units[unit].tasks[task]
     }
 
-    fn task_mut(&mut self, (unit, task): TaskIndex) -> &mut Task<'a> {
+    fn task_mut(&mut self, TaskIndex { unit, task }: TaskIndex) -> &mut Task<'a> {
         &mut self.units[unit].tasks[task]
     }
 
     fn fail(&mut self, index: TaskIndex, why: impl std::fmt::Display) {
         let name = self.task(index).member.name();
-        self.units[index.0].fail(self.run, name, why);
+        self.units[index.unit].fail(self.run, name, why);
     }
 
     fn standbys(&self) -> Vec<ImageId> {
@@ -197,7 +203,7 @@ impl<'a> BatchWork<'a> {
 
     fn refuse_impossible(&mut self) {
         for index in self.open_tasks() {
-            if self.units[index.0].tasks.len() > GROUP_MAX {
+            if self.units[index.unit].tasks.len() > GROUP_MAX {
                 self.fail(index, format_args!("its group has more than {GROUP_MAX} images"));
             } else {
                 self.refuse_if_silent(index);
@@ -220,7 +226,7 @@ impl<'a> BatchWork<'a> {
         indexes: &[TaskIndex],
         plan: impl Fn(&Task<'a>, Standby<'_>) -> Result<MetaRequest, AdminError>,
     ) -> Result<Vec<Result<(), AdminError>>, Error> {
-        let tasks = Vec::from_iter(indexes.iter().map(|&(unit, task)| &self.units[unit].tasks[task]));
+        let tasks = Vec::from_iter(indexes.iter().map(|index| &self.units[index.unit].tasks[index.task]));
         let image_of = |task: &&Task<'a>| task.standby.unwrap_or_default();
         commit_to_images(&mut self.puller.local, &tasks, image_of, |keys, task| {
             plan(task, Standby::following(keys, image_of(task), &task.member.upstream(self.run))?)
@@ -260,7 +266,7 @@ impl<'a> BatchWork<'a> {
             }
 
             if !member.remote.is_demoted() {
-                by_unit.entry(index.0).or_default().push(index);
+                by_unit.entry(index.unit).or_default().push(index);
                 continue;
             }
             match theirs
@@ -453,7 +459,7 @@ impl<'a> BatchWork<'a> {
 
     /// Pulls what a unit lacks, up to its first failure.
     fn stream(&mut self, unit: usize, remote: &Snapshots) -> Result<(), Error> {
-        for index in (0..self.units[unit].tasks.len()).map(|task| (unit, task)) {
+        for index in (0..self.units[unit].tasks.len()).map(|task| TaskIndex { unit, task }) {
             let is_wanted =
                 self.units[unit].outcome == Outcome::Open && self.task(index).progress == Progress::Pending;
             if !is_wanted || self.refuse_if_silent(index) {
