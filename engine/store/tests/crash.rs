@@ -15,6 +15,7 @@ fn shape() -> Shape {
         closes: true,
         flush_one_in: 3,
         layers: 1,
+        filled_percent: 0,
     }
 }
 
@@ -71,6 +72,19 @@ fn large_batches() {
 fn a_full_slice() {
     // 17 MiB of disk give the smallest slice; 200 objects of up to 128 KiB do not fit.
     seeds(6000, 8, Shape { objects: 200, steps: 8000, cuts: 3, disk_bytes: 17 << 20, ..shape() });
+}
+
+#[test]
+fn slices_that_start_more_than_half_full() {
+    let kind = DiskKind { atomic: 512, write_through: false, ..DiskKind::default() };
+    let with_maps = StoreOptions { dirty_objects_max: 64, ..StoreOptions::default() };
+
+    for filled_percent in [55, 80] {
+        let shape = Shape { filled_percent, cuts: 4, ..shape() };
+        seeds(6100, 2, shape);
+        seeds(6200, 3, Shape { options: with_maps, kind, ..shape });
+        seeds(6300, 2, Shape { options: with_maps, objects: 3, steps: 2000, ..shape });
+    }
 }
 
 #[test]

@@ -25,6 +25,7 @@ fn shape(bug: Option<Bug>, seed: u64) -> Shape {
         closes: false,
         flush_one_in: 3,
         layers: 1,
+        filled_percent: 0,
     }
 }
 

@@ -17,6 +17,7 @@ pub fn shape() -> Shape {
         closes: true,
         flush_one_in: 3,
         layers: 1,
+        filled_percent: 0,
     }
 }
 

@@ -79,6 +79,8 @@ pub struct Shape {
     pub flush_one_in: u64,
     /// Objects of each stack; 1 for the base layer alone.
     pub layers: usize,
+    /// How full the slice is at the start. Unless that is 0, the objects are whole then, and others that never change fill the rest.
+    pub filled_percent: u64,
 }
 
 impl Shape {
@@ -101,6 +103,8 @@ struct Run {
     acked: usize,
     counter: u64,
     reads: BTreeMap<u64, (usize, u32, u32, usize)>,
+    /// The blocks of the objects that only fill the slice.
+    idle_blocks: u64,
     pub nospace: u64,
 }
 
@@ -119,8 +123,11 @@ pub fn run(seed: u64, shape: Shape) -> Result<u64, String> {
         acked: 0,
         counter: 0,
         reads: BTreeMap::new(),
+        idle_blocks: 0,
         nospace: 0,
     };
+    run.fill();
+
     let mut total = 0;
     for cut in 0..shape.cuts {
         for step in 0..shape.steps {
@@ -141,6 +148,22 @@ pub fn run(seed: u64, shape: Shape) -> Result<u64, String> {
 }
 
 impl Run {
+    fn fill(&mut self) {
+        let objects = self.geometry.len / OBJECT_BYTES as u64 * self.shape.filled_percent / 100;
+        for nth in 0..objects {
+            self.counter += 1;
+            let values = Vec::from_iter((1..=32).map(|block| self.counter * 64 + block));
+            let modelled = self.base.get_mut(nth as usize);
+            let id = if modelled.is_some() { self.shape.id(nth as usize) } else { object(98, nth) };
+            write_now(&mut self.env, &mut self.store, id, self.counter, 0, &values).unwrap();
+
+            match modelled {
+                Some(object) => apply(object, &Op::Write { first: 0, values }, version(self.counter)),
+                None => self.idle_blocks += 32,
+            }
+        }
+    }
+
     fn step(&mut self) -> Result<(), String> {
         match self.env.below(10) {
             0..=4 => self.mutate()?,
@@ -421,7 +444,7 @@ impl Run {
             }
         }
         let expected: u64 = now.iter().map(|object| u64::from(object.data().count_ones())).sum();
-        let found = self.store.stats().data_blocks;
+        let found = self.store.stats().data_blocks - self.idle_blocks;
         if found == expected { Ok(()) } else { Err(format!("{found} blocks of data, expected {expected}")) }
     }
 
