@@ -89,7 +89,7 @@ const READ_BACK_BLOCKS: u64 = 32;
 /// Operations of the read-back in flight.
 const READ_BACK_DEPTH: usize = 4;
 /// Reads begin with this in their buffer, so that a reply that fills nothing is seen.
-const POISON: u8 = 0xee;
+pub(crate) const POISON: u8 = 0xee;
 /// The few blocks that hot operations hit.
 const HOT_BLOCKS: u64 = 6;
 /// Blocks at the end of an image that are written by the sector, where a seed does that.

@@ -5,7 +5,7 @@ use super::operator::Operator;
 use super::{BLOCK, Mix, OBJECT, SECTOR_BLOCKS, SECTORS};
 use crate::check::history::{BlockAccess, BlockAddress, History, OpRecord, Pending, recognise};
 use crate::options::Options;
-use crate::workload::{Mode, SUCCESSOR, WORK, WorkloadState, fill_all, poisoned};
+use crate::workload::{Mode, POISON, SUCCESSOR, WORK, WorkloadState, fill_all};
 use client::{
     AdminDone, AdminTicket, ClientCore, ImageHandle, ImageScan, IoDone, IoError, Op, OpenMode, Question,
     ScanResult,
@@ -22,6 +22,21 @@ use wire::{ImageId, Layer, Revision};
 const FLATTEN_OBJECTS: u64 = 33;
 /// Operations of the read-back in flight.
 const READ_BACK_DEPTH: usize = 8;
+/// Operations leave this part of the arena to their replies.
+const REPLIES_DIVISOR: usize = 8;
+
+/// An operation's buffer. As in the attach service, operations that wait never fill the arena, or no reply could be received.
+fn buffer_for(env: &dyn Env, len: usize) -> Option<IoBuf> {
+    let (used, all) = env.arena().usage();
+    let has_room = used + len <= all - all / REPLIES_DIVISOR;
+    if has_room { env.alloc(len).ok() } else { IoBuf::heap(len).ok() }
+}
+
+fn poisoned_buffer(env: &dyn Env, len: usize) -> Option<IoBuf> {
+    let mut buf = buffer_for(env, len)?;
+    buf.as_mut_slice()?.fill(POISON);
+    Some(buf)
+}
 
 /// What an image is opened for.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -344,11 +359,11 @@ impl TreeClient {
             _ => history.begin_read(client, now, BlockAddress { image, block: 0 }, 0),
         };
         let (offset, len) = (pending.first.offset(), pending.blocks * pending.first.unit() as u64);
-        let buffer = |range: &Range<u64>| poisoned(env, (range.end - range.start) as usize);
+        let buffer = |range: &Range<u64>| poisoned_buffer(env, (range.end - range.start) as usize);
         let op = match task {
             Task::Read(bytes) => Op::Read { offset: bytes.start, buf: buffer(bytes)? },
             Task::Write(first, _) => {
-                let mut buf = env.alloc(len as usize).ok()?;
+                let mut buf = buffer_for(env, len as usize)?;
                 fill_all(&mut buf, *first, pending.value?);
                 Op::Write { offset, buf }
             }
