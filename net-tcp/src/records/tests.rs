@@ -156,7 +156,7 @@ fn measure(payload_bytes: usize, target: Target) -> f64 {
 }
 
 #[test]
-#[ignore = "measures CPU time: run it with --ignored --nocapture"]
+#[ignore = "measures CPU time: `make bench` runs it"]
 fn encryption_adds_little_more_than_the_time_of_the_cipher() {
     for target in [Target::Arena, Target::Foreign] {
         // Only printed: the goal for small requests is a ratio to all the work of a plain one.
